@@ -82,12 +82,16 @@ class SchedulerDriver:
             self._events.put(e.CheckpointRequested(trigger))
 
     def read_output(self) -> bool:
-        """Report the newest waiting packet. Return True if it has postponed a checkpoint that was due."""
+        """Report the newest waiting packet. Return True if it or the guest's work has postponed a due checkpoint."""
         if self._overhead is None or (quiet_ns := self._domain.output.quiet_ns()) is None:
             return False
         now, planned = self._clock(), self._scheduler.next_start
-        self._report(e.OutputWaiting(now - quiet_ns), now)
+        self._report(e.OutputWaiting(now - quiet_ns, busy=planned <= now and self._is_guest_busy()), now)
         return planned <= now < self._scheduler.next_start
+
+    def _is_guest_busy(self) -> bool:
+        disks = self._domain.disks
+        return self._domain.has_runnable_vcpu() or (disks is not None and disks.stall() is not None)
 
     def before_pause(self) -> None:
         """Report the CPU times since the last pause."""

@@ -317,6 +317,10 @@ class Domain(Protocol):
         """Return the total CPU time of each vCPU. Empty: it is unknown. Never blocks."""
         ...
 
+    def has_runnable_vcpu(self) -> bool:
+        """Return whether a vCPU runs, or waits for a processor or the device model. False if unknown. Never blocks."""
+        ...
+
     def is_alive(self) -> bool:
         """Query the guest's host for whether the guest can still run. Call this immediately before sending an
         irreversible message to the secondary. ended() is not sufficient: it detects a killed host only after the kernel

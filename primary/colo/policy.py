@@ -31,7 +31,7 @@ from checkpointd.primary.colo import problems
 from checkpointd.primary.colo.pending_output import Releases
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine.policy import MIN_INTERVALS
-from checkpointd.primary.machine.scheduler import MIN_QUIET_NS, Trigger
+from checkpointd.primary.machine.scheduler import TURNAROUND_NS, Trigger
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import ColoReport, SecondaryVmState
 
@@ -284,7 +284,7 @@ class ColoPolicy:
         """Estimate the time between two checkpoints of Remus for a busy guest, from the duration of the last ones."""
         if share is None or (checkpoint_ns := _mean(self._remus_acks)) is None:
             return self._interval_ns
-        return min(self._interval_ns, max(checkpoint_ns + MIN_QUIET_NS, round(checkpoint_ns / share)))
+        return min(self._interval_ns, max(checkpoint_ns + TURNAROUND_NS, round(checkpoint_ns / share)))
 
     def _check_rate(self, now: int, share: float | None) -> Problem | None:
         window, elapsed = self._rate, now - self._rate.start

@@ -386,6 +386,7 @@ class OutputWaiting:
     """A packet waits for the next checkpoint. See Scheduler.output_waits()."""
 
     sent_ns: int  # when the guest has sent the newest one
+    busy: bool = False  # the guest may be working on a further reply
 
 
 @dataclass(frozen=True, slots=True)

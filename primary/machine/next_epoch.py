@@ -140,8 +140,8 @@ class NextEpoch:
 
     def measured(self, event: e.Measurement, now: int) -> None:
         match event:
-            case e.OutputWaiting(sent_ns):
-                self.scheduler.output_waits(sent_ns, now)
+            case e.OutputWaiting(sent_ns, busy):
+                self.scheduler.output_waits(sent_ns, now, busy=busy)
             case e.CpuTimeUsed(engine_ns, vcpus_ns):
                 self.scheduler.charge(engine_ns, vcpus_ns)
             case e.BacklogCounted(dirty, writes):

@@ -4,7 +4,7 @@ It starts at the earliest of three times:
 
 - the end of the interval, which is the time between the starts of two checkpoints;
 - the time that a Trigger has requested;
-- without --interval: when output waits, the last checkpoint is acked, the guest is quiet, and the budget allows it.
+- without --interval: when output waits, the last checkpoint is acked, the guest is idle, and the budget allows it.
 
 Before any of them, the guest runs for as long as it was last paused, unless that pause was an isolated stall.
 Flow control (flow_control.py) overrides all of this for a guest that fills its window.
@@ -25,11 +25,10 @@ NEVER = 1 << 63
 # A checkpoint that is late by up to this fraction of the interval does not delay the next one. Threads always wake
 # slightly late, which would otherwise lengthen the mean interval.
 JITTER_TOLERANCE = 0.1
-# A guest is quiet once it has sent nothing for its last pause divided by this; the pause reflects the host's speed.
-# That joins a TCP ACK with its reply, and the replies to several clients.
-QUIET_DIVISOR = 3
-MIN_QUIET_NS = 1_000_000  # on a fast host; a client on the LAN needs this long to receive a reply and to send again
-MAX_QUIET_WAITS = 9  # the wait for a quiet guest ends after this many quiet times, or three pauses
+# A checkpoint waits until the guest has neither sent nor worked for this long. That joins a TCP ACK with its reply, and
+# the replies to several clients. It waits at most as long as a checkpoint takes, which a late reply would cost.
+IDLE_NS = 300_000
+TURNAROUND_NS = 1_000_000  # after an ack; a client on the LAN needs this long to receive a reply and to send again
 # Output that precedes the ack has missed a checkpoint, and waits for two. If those exceed the base interval, as on a
 # long link, that interval is faster. It then applies for this long, so that the next miss costs less than 5%.
 LONG_LINK_NS = 3_000_000_000
@@ -110,6 +109,7 @@ class Scheduler:
         self._neighbours: Sequence[float] = ()
         self._in_colo = False
         self._fastest_ack_ns = NEVER  # the fixed cost of an epoch
+        self._ack_ns = 0  # the last one
         self._output_since = self._output_until = now - MAX_GAP_NS  # the last period in which output has waited
         # The last attempt:
         self._started = now
@@ -124,7 +124,7 @@ class Scheduler:
         self._requested = now  # the earliest time that a trigger has requested
         self._not_before = now  # the guest runs until then
         self._retry = now  # after a failure, neither the interval nor output starts it before this
-        self._first_output = self._last_output = NEVER  # times of the packets that wait for it
+        self._first_output = self._last_active = NEVER  # its first packet, and the guest's last packet or work
         # The limits on the rate:
         self._engine_cpu_ns = self._guest_cpu_ns = 0  # not yet deducted
         self._budget = TokenBucket(BURST_NS, now)
@@ -193,15 +193,15 @@ class Scheduler:
 
     # ------------------------------------------------------------ reasons for a checkpoint
 
-    def output_waits(self, sent: int, now: int) -> None:
+    def output_waits(self, sent: int, now: int, *, busy: bool = False) -> None:
         """Record when the guest has sent the newest packet of the open epoch. Call this after the first packet, and
-        again when the checkpoint is due, which a later packet postpones.
+        again when the checkpoint is due, which a later packet or a `busy` vCPU or disk postpones.
         """
         if self.share is not None and not self._in_colo:
             if not self.output_waiting and sent - self._output_until >= MAX_GAP_NS:
                 self._output_since = sent
             self._output_until = now
-            self._first_output, self._last_output = min(self._first_output, sent), sent
+            self._first_output, self._last_active = min(self._first_output, sent), now if busy else sent
             self._plan(now)
 
     def request(self, trigger: Trigger, now: int) -> None:
@@ -274,12 +274,12 @@ class Scheduler:
             self._output_until = now
         if now - ack_ns >= self._taken:  # otherwise a later one is outstanding
             self._acked = now
-        self._fastest_ack_ns = min(self._fastest_ack_ns, ack_ns)
-        shortest_ns = self._quiet_ns + self._pause_ns + self._fastest_ack_ns
+        self._ack_ns, self._fastest_ack_ns = ack_ns, min(self._fastest_ack_ns, ack_ns)
+        shortest_ns = TURNAROUND_NS + self._pause_ns + self._fastest_ack_ns
         self._slow_acks = self._slow_acks + 1 if 2 * ack_ns > self.policy.ns else 0
         if self._first_output != NEVER and (2 * shortest_ns > self.policy.ns or self._slow_acks >= SLOW_ACKS):
             self._long_link_until = now + LONG_LINK_NS
-        elif self._quiet_ns + self._pause_ns + ack_ns < FAST_CHECKPOINT * self.policy.ns:
+        elif TURNAROUND_NS + self._pause_ns + ack_ns < FAST_CHECKPOINT * self.policy.ns:
             self._long_link_until = now
         self._plan(now)
 
@@ -298,10 +298,6 @@ class Scheduler:
         self._plan(now)
 
     # ------------------------------------------------------------ the decision
-
-    @property
-    def _quiet_ns(self) -> int:
-        return max(self._pause_ns // QUIET_DIVISOR, MIN_QUIET_NS)
 
     def _compensate(self, pause_ns: int, now: int) -> None:
         """Let the guest run for as long as it was paused. That doubles the wait of its clients, so an isolated stall is
@@ -327,12 +323,12 @@ class Scheduler:
         A checkpoint before the ack would miss the requests that the released replies cause, and delay their own. But a
         late ack or an empty bucket postpones it by at most `policy.ns`, so that a fixed interval is never faster.
         """
-        base, first, quiet_ns = self.policy.ns, self._first_output, self._quiet_ns
+        base, first = self.policy.ns, self._first_output
         base_end = self._interval_start + base
         acked = min(self._acked, base_end)
-        quiet = min(max(self._last_output, acked) + quiet_ns, max(first, acked) + MAX_QUIET_WAITS * quiet_ns)
+        idle = min(self._last_active + IDLE_NS, max(first, acked) + self._pause_ns + self._ack_ns)
         start, self._output_limit = max(
-            (max(quiet, min(self._long_link_until, base_end)), LatencyLimit.CHECKPOINT),
+            (max(idle, acked + TURNAROUND_NS, min(self._long_link_until, base_end)), LatencyLimit.CHECKPOINT),
             (min(self._budget.ready_at, base_end), LatencyLimit.MAX_OVERHEAD),
             (min(self._spare_cpu.ready_at, base_end), LatencyLimit.GUEST_CPU),
         )

@@ -373,6 +373,9 @@ class EmbeddedDomain:
         except OSError:
             return []
 
+    def has_runnable_vcpu(self) -> bool:
+        return False  # its programs reply within microseconds, so their output shows their work
+
     def is_alive(self) -> bool:
         try:
             with closing(protocol.connect(Path(self._info.host.control), ALIVE_TIMEOUT)) as connection:

@@ -342,6 +342,11 @@ class XenDomain:
         times = [lib.xen_vcpu_time(self._libs, self._info.domid, vcpu) for vcpu in range(info.max_vcpu_id + 1)]
         return times if min(times) >= 0 else []
 
+    def has_runnable_vcpu(self) -> bool:
+        # Not by the CPU times, which stand still while a vCPU waits for the processor on which this process runs.
+        info = ffi.new("struct xen_dominfo *")
+        return not (lib.xen_domain_state(self._libs, self._info.domid, info) or info.flags & lib.XEN_STATE_BLOCKED)
+
     def is_alive(self) -> bool:
         return self.ended() is None  # queries Xen each time; if the host dies, so does this process
 

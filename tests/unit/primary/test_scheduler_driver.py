@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.devices.block.io_stall import Stall
 from checkpointd.primary.machine.events import CheckpointRequested, CpuTimeUsed, OutputWaiting
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.scheduler_driver import SchedulerDriver
@@ -23,7 +24,7 @@ NOW, QUIET_NS = 1000, 30
 @contextmanager
 def started(run_dir: Path, output: int, disks: int) -> Iterator[tuple[EventQueue[object], Mock]]:
     """Yield the queue and the `report` callback of a driver that watches these descriptors."""
-    scheduler, report = Mock(next_start=0, spent_ns=0), Mock()
+    scheduler, report = Mock(next_start=NOW + 1, spent_ns=0), Mock()
     domain = Mock(output=Mock(fileno=lambda: output, quiet_ns=lambda: QUIET_NS), disks=Mock(fileno=lambda: disks))
     with (
         closing(EventQueue[object]()) as events,
@@ -48,6 +49,19 @@ def test_each_signal_is_reported_once(tmp_path: Path) -> None:
         assert events.pop() == CheckpointRequested(Trigger.DISKS_FULL)
         assert not events.wait(0)
     report.assert_called_once_with(OutputWaiting(NOW - QUIET_NS), NOW)
+
+
+@pytest.mark.parametrize(("runnable", "stall"), [(False, None), (True, None), (False, Stall("xvda", 0.0))])
+def test_guest_is_busy_at_a_due_checkpoint_if_a_vcpu_or_disk_is(
+    tmp_path: Path, runnable: bool, stall: Stall | None
+) -> None:
+    machine, report = Mock(scheduler=Mock(next_start=NOW, spent_ns=0)), Mock()
+    output, disks = Mock(quiet_ns=lambda: QUIET_NS), Mock(stall=lambda: stall)
+    domain = Mock(output=output, disks=disks, has_runnable_vcpu=lambda: runnable)
+    with closing(SchedulerDriver(machine, report, domain, tmp_path, Mock(), Clock(lambda: NOW))) as driver:
+        driver.start()
+        driver.read_output()
+    report.assert_called_once_with(OutputWaiting(NOW - QUIET_NS, busy=runnable or stall is not None), NOW)
 
 
 def test_descriptor_at_end_of_file_raises(tmp_path: Path) -> None:

@@ -661,3 +661,9 @@ def test_admission_privileged_setting_needs_the_secondary_option(
 
 def test_cpu_time_is_read_for_each_vcpu(attached: Attached) -> None:
     assert attached.domain.vcpu_times_ns() == [1 << 40, 2 << 40]
+
+
+def test_vcpu_is_runnable_unless_xen_reports_all_as_blocked(attached: Attached) -> None:
+    assert attached.domain.has_runnable_vcpu()
+    attached.dom0.guest.flags |= xen.lib.XEN_STATE_BLOCKED
+    assert not attached.domain.has_runnable_vcpu()

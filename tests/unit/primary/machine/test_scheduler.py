@@ -7,7 +7,15 @@ import random
 
 import pytest
 
-from checkpointd.primary.machine.scheduler import BURST_EPOCHS, Fixed, IntervalPolicy, OutputDriven, Scheduler, Trigger
+from checkpointd.primary.machine.scheduler import (
+    BURST_EPOCHS,
+    IDLE_NS,
+    Fixed,
+    IntervalPolicy,
+    OutputDriven,
+    Scheduler,
+    Trigger,
+)
 
 MS = 1_000_000
 S = 1_000_000_000
@@ -74,11 +82,12 @@ def checkpointed(policy: IntervalPolicy = DEFAULT, *, acked: bool = True) -> Sch
     return scheduler
 
 
-def test_output_waits_for_a_third_of_a_pause_of_quiet_but_at_most_three_pauses() -> None:
+@pytest.mark.parametrize("busy", [False, True], ids=["sends", "works"])
+def test_output_waits_for_an_idle_guest_but_at_most_one_pause_and_ack(busy: bool) -> None:
     scheduler = checkpointed()
-    for at in range(30, 57):
-        scheduler.output_waits(at * MS, at * MS)
-        assert scheduler.next_start == min(at + 3, 57) * MS
+    for at in range(30 * MS, 50 * MS, IDLE_NS):
+        scheduler.output_waits(30 * MS if busy else at, at, busy=busy)
+        assert scheduler.next_start == min(at + IDLE_NS, 50 * MS)
 
 
 def test_output_waits_for_the_ack_but_at_most_100_ms() -> None:
@@ -88,7 +97,7 @@ def test_output_waits_for_the_ack_but_at_most_100_ms() -> None:
     scheduler.acked(35 * MS, 30 * MS)
     assert scheduler.next_start == 100 * MS, "that was the ack of an earlier checkpoint"
     scheduler.acked(31 * MS, 40 * MS)
-    assert scheduler.next_start == 43 * MS
+    assert scheduler.next_start == 41 * MS
 
 
 def test_burst_covers_a_login_and_then_the_base_interval_applies() -> None:

@@ -114,7 +114,7 @@ class Guest:
     def checkpoint(self) -> None:
         load, scheduler, start = self.load, self.scheduler, self.now
         if self.buffered:
-            scheduler.output_waits(self.sent, start)
+            scheduler.output_waits(self.sent, start, busy=load.batch or start < self.busy_until)
         if start < scheduler.next_start:
             return
         pause = self.vary(load.pause)
@@ -247,9 +247,16 @@ def test_flooded_guests_share_the_budget_equally_and_spare_a_light_neighbour(flo
 
 @pytest.mark.parametrize(
     ("load", "latency_ms"),
-    [(Load(clients=1, shared_cpu=True), 45), (Load(clients=4, shared_cpu=True), 45), (replace(SERVER, clients=4), 14)],
+    [
+        (Load(clients=1, shared_cpu=True), 45),
+        (Load(clients=4, shared_cpu=True), 45),
+        (replace(SERVER, clients=4), 14),
+        (replace(LIGHT_LAB, clients=1), 10),
+        (replace(LIGHT_LAB, clients=4), 17),  # each request takes longer than a third of the pause
+        (replace(LIGHT_SERVER, clients=4), 5.5),
+    ],
 )
-def test_waiting_clients_need_one_checkpoint_per_round_trip(load: Load, latency_ms: int) -> None:
+def test_waiting_clients_need_one_checkpoint_per_round_trip(load: Load, latency_ms: float) -> None:
     (guest,) = host(DEFAULT, load)
     assert fmean(guest.latencies) <= latency_ms * MS
     assert len(guest.pauses) <= 1.2 * len(guest.latencies) / load.clients
