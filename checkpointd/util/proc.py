@@ -23,15 +23,9 @@ INIT_TIME = 0xEFFFFFFA
 PF_EXITING, PF_SIGNALED = 0x4, 0x400
 
 
-def _read(path: str) -> bytes:
-    """Read a file of /proc. An agent does so for each daemon at each poll, and pathlib takes twice as long."""
-    with open(path, "rb", buffering=0) as file:
-        return file.readall()
-
-
 def machine_boot() -> str:
     """Return the kernel's boot ID, which is the same in all containers. See proc(5)."""
-    return _read("/proc/sys/kernel/random/boot_id").decode("ascii").strip()
+    return read_attribute("/proc/sys/kernel/random/boot_id").decode("ascii").strip()
 
 
 def uptime_ns() -> int:
@@ -96,7 +90,7 @@ def is_trusted(process: Path) -> bool:
 
 def anonymous_memory(pid: int) -> int:
     """Return the bytes of a process's anonymous memory, resident or swapped. Raises OSError if it has ended."""
-    lines = _read(f"/proc/{pid}/status").split(b"\n")
+    lines = read_attribute(f"/proc/{pid}/status").split(b"\n")
     return sum(int(line.split()[1]) << 10 for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
 
 

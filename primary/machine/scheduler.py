@@ -234,7 +234,8 @@ class Scheduler:
 
     def start(self, now: int) -> None:
         """Record the start of an attempt, and schedule the next one."""
-        base, self._has_output = self.policy.ns, self._first_output != NEVER
+        base = self.policy.ns
+        self._has_output = self._first_output != NEVER
         self.early[Trigger.OUTPUT_WAITS] += self._has_output and now < self._interval_start + self.interval_ns
         self._length_ns, self._started = now - self._started, now
         self._interval_start = self.next_start if 0 <= now - self.next_start <= JITTER_TOLERANCE * base else now
@@ -263,7 +264,8 @@ class Scheduler:
             self._budget.charge(cost, self.share, self._started)
             load = min(cost + self._guest_cpu_ns, round(pause_ns * SATURATION / SATURATED_PAUSES))
             self._spare_cpu.charge(load, SATURATION, self._started)
-            if self._has_output or (self._in_colo and self._length_ns < self.policy.ns):  # or it has diverged
+            diverges = self._in_colo and self._length_ns < self.policy.ns
+            if self._has_output or diverges:
                 self.spent_ns += cost
         self._engine_cpu_ns = self._guest_cpu_ns = 0
         self._plan(now)

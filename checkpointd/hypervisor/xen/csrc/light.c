@@ -9,6 +9,7 @@
 #include <sys/mman.h>
 #include <sys/stat.h>
 
+#include "arena.h"
 #include "clock.h"
 #include "device_state.h"
 #include "domain.h"
@@ -19,8 +20,7 @@
 /* For requests in flight. A longer wait would often be futile: the write log may be full, or a vCPU may have stopped
  * between a request and its doorbell. `stop` handles both. */
 #define REQUEST_WAIT_NS 5000000
-#define STATE_MAX (1u << 20) /* bytes; CK_DEVICES_SIZE, the most that an epoch can carry */
-#define MAX_FD 256           /* the page is the first file that QEMU opens, after the few that libxl passes to it */
+#define MAX_FD 256 /* the page is the first file that QEMU opens, after the few that libxl passes to it */
 
 _Static_assert(XEN_DEVICE_NAME == XEN_SECTION_NAME, "the name of a device is that of its section");
 _Static_assert(sizeof(struct xen_interposer_page) <= XEN_INTERPOSER_SIZE, "the structure must fit its page");
@@ -52,7 +52,7 @@ struct xen_light {
     uint16_t indexes[XEN_QUEUES];     /* of the used rings, at the last examine() */
     uint32_t next_accesses;           /* `accesses` for the state that QEMU is saving */
 
-    uint8_t buffers[2][STATE_MAX];    /* only their used parts take memory */
+    uint8_t buffers[2][CK_DEVICES_SIZE]; /* only their used parts take memory */
 };
 
 /* ------------------------------------------------------------ the interposer's page */
@@ -83,7 +83,7 @@ static void *map_page(const char *link)
     close(pinned);
     if (fd < 0)
         return NULL;
-    seals = fcntl(fd, F_GET_SEALS); /* with vm.memfd_noexec, the kernel adds one of its own */
+    seals = fcntl(fd, F_GET_SEALS); /* with vm.memfd_noexec, the kernel adds F_SEAL_EXEC */
     if (seals > 0 && seals & F_SEAL_SHRINK && fstat(fd, &file) == 0 && file.st_size == XEN_INTERPOSER_SIZE)
         page = mmap(NULL, XEN_INTERPOSER_SIZE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_POPULATE, fd, 0);
     close(fd);
@@ -389,7 +389,7 @@ void xen_light_end_full(struct xen_light *l, int fd, uint64_t length)
     uint8_t *saved = l->spare;
 
     count_epoch(l);
-    if (!l->page || l->stats->ended || length > STATE_MAX || pread(fd, saved, length, 0) != (ssize_t)length)
+    if (!l->page || l->stats->ended || length > CK_DEVICES_SIZE || pread(fd, saved, length, 0) != (ssize_t)length)
         return;
     audit(l, (uint32_t)length);
     if (!l->stats->ended) {

@@ -43,8 +43,8 @@ def apply() -> None:
     assert not os.path.lexists(LOCAL), "the descriptor is in use"
     os.dup2(os.open(root, os.O_PATH), ROOT_FD)
     kernel = RemoteDevices(root / "kernel")
-    read = proc._read
-    _replace(proc, _read=lambda path: read(f"{root}/boot_id" if path.endswith("/boot_id") else path))
+    read = proc.read_attribute
+    _replace(proc, read_attribute=lambda path: read(f"{root}/boot_id" if path.endswith("/boot_id") else path))
     _xen(root)
     _block(root, kernel)
     _network(root, kernel)

@@ -1,4 +1,4 @@
-"""A power failure loses no write that a virtio guest was told is stable: the real QEMU, with a model of the storage.
+"""A power failure loses no completed write of a virtio guest: the real QEMU, with a model of the storage.
 
 No engine is attached, because this must also hold for an unprotected guest.
 """

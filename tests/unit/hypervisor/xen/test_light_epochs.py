@@ -242,7 +242,7 @@ def test_index_that_resembles_a_section_header_passes_the_audit(engine: VirtioEn
     engine.repeat_until(LIGHT, engine.checkpoint)
 
 
-def check_standstill(engine: VirtioEngine) -> None:
+def check_unchanged(engine: VirtioEngine) -> None:
     """Check that QEMU neither writes to the guest nor interrupts it in a light epoch, although packets arrive."""
     load, qemu = Load(engine.guest), engine.qemu
     samples = []
@@ -265,10 +265,10 @@ def check_standstill(engine: VirtioEngine) -> None:
     load.finish()
 
 
-def test_rings_and_interrupts_stand_still_in_a_light_epoch(engine: VirtioEngine) -> None:
+def test_rings_and_interrupts_do_not_change_in_a_light_epoch(engine: VirtioEngine) -> None:
     engine.settle()
     for _ in range(20):
-        check_standstill(engine)
+        check_unchanged(engine)
 
 
 def test_light_state_equals_the_next_full_state_except_for_clocks(engine: VirtioEngine) -> None:
