@@ -24,9 +24,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("guest", help="the guest's name or UUID")
     parser.add_argument("file", nargs="?", type=Path, help="a Xen guest's xl configuration")
     parser.add_argument("--restart", action="store_true", help="if the guest runs, shut it down and boot it again")
-    parser.add_argument(
-        "--overwrite", action="store_true", help="destroy the data that other hosts have at the path of an added disk"
-    )
     embedded = parser.add_argument_group("embedded guests")
     embedded.add_argument("--memory", type=parse_size, metavar="SIZE", help="memory size")
     embedded.add_argument("--disk", type=_disk_size, metavar="SIZE", help="add or grow the disk; `none` removes it")
@@ -49,5 +46,5 @@ def run(args: argparse.Namespace) -> int:
         except OSError as error:
             raise UsageError(f"Cannot read {args.file}: {error.strerror}. Pass a file on this host.") from error
     with cluster_commands.lifecycle(args) as lifecycle:
-        lifecycle.configure(args.guest, edit, restart=args.restart, overwrite=args.overwrite)
+        lifecycle.configure(args.guest, edit, restart=args.restart)
     return 0

@@ -43,7 +43,10 @@ def run(args: argparse.Namespace) -> int:
                 f"{quoted} --force` on the host that has its disks."
             )
     else:
-        then = f"To protect it again, run `checkpointd primary {quoted}` on the other host."
+        then = (
+            f"To protect it, run `checkpointd primary {quoted}` on the other host, or in a cluster `checkpointd "
+            f"protect {quoted}`."
+        )
     if plan.guest.record.volumes:
         args.result.line("The next sync or purge destroys the data, unless a volume changes before then.")
     args.result.line(f"Discarded {quoted} on this host. {then}")

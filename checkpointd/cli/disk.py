@@ -55,6 +55,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ):
         added.add_argument("guest", help="the guest's UUID, or its name if this host already has a record of it")
         added.add_argument("volume", nargs="+", type=Path, help="a block device or raw file")
+        arguments.other_options(added).add_argument(
+            "--namespace", metavar="NAME", help="namespace of an embedded guest"
+        )
         declare(added, Kind.CHANGE)
     text = "let a stopped guest boot from volumes that were restored or modified"
     accept = actions.add_parser("accept", help=text, description=text)
@@ -185,12 +188,12 @@ def _confirm(args: argparse.Namespace, name: str, loss: str, volumes: Mapping[st
 def _assign(args: argparse.Namespace) -> None:
     from checkpointd.admin import ownership_overrides  # imported late, because the hotplug scripts must start quickly
 
-    records = OwnershipStore(args.state_dir)
+    records = OwnershipStore(args.state_dir, args.namespace)
     try:
         guest = ownership_overrides.StoredGuest(records, records.load(str(UUID(args.guest))))
     except ValueError:
         guest = ownership_overrides.find(
-            args.state_dir, args.guest, None, lambda guest: guest.records.namespace is None
+            args.state_dir, args.guest, args.namespace, lambda guest: guest.records.namespace is None
         )
     for path in (volume.absolute() for volume in args.volume):
         if args.action == "assign":

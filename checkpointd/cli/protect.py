@@ -7,19 +7,17 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from checkpointd.cli import arguments, cluster_commands
+from checkpointd.cli import cluster_commands
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PER_GUEST, PrimaryOptions
-from checkpointd.util.errors import UsageError
 
 EVERYDAY_OPTIONS: Final = ("mode", "interval", "max_overhead")
 
 DESCRIPTION = """\
 Protect a running guest with the cluster. The command chooses a standby, creates the guest's volumes there, and shows
 the progress of the first copy. From then on the agents fail the guest over, boot it and protect it again by themselves.
-Run this on any host. Interrupting the command does not stop the copy. --overwrite ends with the
-command, which therefore waits until the copy has begun, also with --no-wait.
+Run this on any host. Interrupting the command does not stop the copy.
 
   checkpointd protect web
   checkpointd protect db --standby gamma
@@ -41,24 +39,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name in PER_GUEST:
         options.add_argument(parser if name in EVERYDAY_OPTIONS else tuning, name, options.rows(PrimaryOptions)[name])
     parser.add_argument("--no-wait", action="store_true", help="do not wait until the guest is protected")
-    arguments.other_options(parser).add_argument(
-        "--overwrite", action="store_true", help="with --standby: DESTROY the data in existing volumes on that host"
-    )
     cluster_commands.add_arguments(parser)
     declare(parser, Kind.CHANGE, dry_run=True)
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.overwrite and not args.standby:
-        raise UsageError("--overwrite destroys data. Name the host with --standby. Nothing was changed.")
     given = {options.name_of(name): text for name in PER_GUEST if (text := getattr(args, name)) is not None}
     with cluster_commands.operations(args) as operations:
         operations.protect(
-            args.guest,
-            standby=args.standby,
-            overwrite=args.overwrite,
-            options=partial(merged_options, given),
-            wait=not args.no_wait,
+            args.guest, standby=args.standby, options=partial(merged_options, given), wait=not args.no_wait
         )
     return 0
 

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from typing import Final
@@ -37,7 +37,7 @@ from typing import Final
 from checkpointd.devices.block.tracking.write_evidence import ContentId
 from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind, DiskLineage, HostIdentity
+from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind, DiskLineage
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.fitness import Resource
 from checkpointd.util.problem import Problem
@@ -122,7 +122,6 @@ class AcceptedVolume:
     identity: str  # as in VolumeRecord; "": it is absent, and the boot may create a blank one
     content: ContentId | None  # None: it is absent
     replaces: str = ""  # the removed disk whose place it takes; "": the entire copy was accepted
-    agent: HostIdentity | None = None  # has stored it for one boot (--overwrite); it is void once that process exits
 
 
 class FailoverPhase(StrEnum):
@@ -217,7 +216,7 @@ class Ownership:
     domain: str = ""  # identity_of() the domain that writes the last generation; "": not known
     volumes: tuple[VolumeRecord, ...] = ()
     removed_disks: Mapping[str, str] = field(default_factory=dict)  # as DiskLineage.removed
-    accepted_volumes: Mapping[str, AcceptedVolume] = field(default_factory=dict)  # by disk, until a boot or a session
+    accepted_volumes: Mapping[str, AcceptedVolume] = field(default_factory=dict)  # by disk, until a boot uses them
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: Problem | None = None  # an unresolved split brain
     # A generation whose session was refused for its volumes' content. Its guest can overwrite the evidence.
@@ -377,8 +376,10 @@ class Ownership:
             else:
                 volumes.append(replace(volume, content=VolumeContent.UNKNOWN))
         record = replace(self._with_roles(self.host, peer.host), term=max(self.term, 1), volumes=tuple(volumes))
+        # A session can begin at any time between `disk accept --disk` and the boot that adds the disk.
+        accepted = {disk: each for disk, each in self.accepted_volumes.items() if each.replaces}
         return replace(
-            record._with_removed(removed), replicated=True, has_replica=False, peer=peer, accepted_volumes={}
+            record._with_removed(removed), replicated=True, has_replica=False, peer=peer, accepted_volumes=accepted
         )
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
@@ -705,18 +706,6 @@ class Ownership:
     def with_accepted(self, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
         """Return the record in which these disks boot only from these volumes. Each then gets a new disk ID."""
         return replace(self, accepted_volumes={**self.accepted_volumes, **volumes})
-
-    def without_accepted_by_agent(self) -> Ownership:
-        """Undo each with_accepted() of an agent, as far as no boot has used it."""
-        kept = {disk: each for disk, each in self.accepted_volumes.items() if each.agent is None}
-        return replace(self, accepted_volumes=kept)
-
-    def with_lineage_of(self, disks: Collection[str], before: Ownership) -> Ownership:
-        """Return the record in which these disks are as in `before`, because the boot that added them has failed."""
-        others = tuple(each for each in self.volumes if each.disk not in disks)
-        removed = {disk: generation for disk, generation in before.removed_disks.items() if disk in disks}
-        record = replace(self, volumes=others, removed_disks={**self.removed_disks, **removed})
-        return record.with_volumes(each for each in before.volumes if each.disk in disks)
 
     def without_volume(self, identity: str) -> Ownership:
         """Return the record once this volume is deleted, or another guest uses it. Its disk counts as removed, whatever

@@ -16,7 +16,6 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import OptionsStatus
 from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha.containment import SourceCopy
-from checkpointd.ha.ownership import AcceptedVolume, VolumeRecord
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.codec import serializable
@@ -26,7 +25,6 @@ from checkpointd.util.problem import Problem
 
 METRICS_TIMEOUT: Final = 3.0  # s; a daemon that hangs must not fail the scrape of its host, which may take 5 s
 WAKE_TIMEOUT: Final = 0.5  # s; an agent that misses the wake-up polls etcd
-RENEW_TIMEOUT: Final = 1.0  # s; several attempts fit into consent.LEASE_TIMEOUT
 PREPARE_TIMEOUT: Final = 60.0  # s to check a guest and create its volumes
 TOOLSTACK_TIMEOUT: Final = 120.0  # s for a request that runs the toolstack or LVM
 COMMAND_TIMEOUT: Final = 3600.0  # s; commands have their own timeouts, and TCP keepalive detects a lost host
@@ -333,7 +331,7 @@ class AddedDisks:
     """What the owner's volumes have of the disks that a new definition adds."""
 
     continued: dict[str, str]  # the disk ID of each disk whose volume is its newest
-    replaced: dict[str, AcceptedVolume]  # what --overwrite would accept, as in Change.replaces
+    refusals: list[str]  # for each volume that does not continue a removed disk, with the commands that accept it
 
 
 @dataclass(frozen=True)
@@ -346,38 +344,14 @@ class CheckAddedDisks(Request[AddedDisks]):
 
 
 @dataclass(frozen=True)
-class OccupiedVolumes(Request[list[VolumeRecord]]):
-    """Return the consents that --overwrite would give on the host. Nothing changes."""
+class OccupiedVolumes(Request[str]):
+    """Describe the other data that the host has at the paths of added disks, with the commands that give it up; "": it
+    has none. Nothing changes.
+    """
 
     info: DomainInfo
-    # The disks that `configure` adds, each with its AddedDisks.continued, if any. None: the command is `protect`.
-    added: Mapping[str, str | None] | None
+    added: Mapping[str, str | None]  # the disks that `configure` adds, each with its AddedDisks.continued, if any
     timeout = PREPARE_TIMEOUT
-
-
-@dataclass(frozen=True)
-class GrantConsent(Request[None]):
-    """Begin a lease of the consents that OccupiedVolumes has returned."""
-
-    info: DomainInfo
-    volumes: tuple[VolumeRecord, ...]
-    timeout = PREPARE_TIMEOUT
-
-
-@dataclass(frozen=True)
-class RenewConsent(Request[bool]):
-    """Renew that lease. Return False if it has ended."""
-
-    uuid: Uuid
-    volumes: tuple[VolumeRecord, ...]
-    timeout = RENEW_TIMEOUT
-
-
-@dataclass(frozen=True)
-class WithdrawConsent(Request[bool]):
-    """End that lease. Return False if it had ended."""
-
-    uuid: Uuid
 
 
 @dataclass(frozen=True)

@@ -23,11 +23,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from checkpointd.ha.fingerprint import Fingerprint
-from checkpointd.ha.ownership import AcceptedVolume
 from checkpointd.ha.term import HostId, TermRecord, host_id
 from checkpointd.util import state_file
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import DiskName, DomainInfo, EndReason
+from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
 
 
@@ -102,8 +101,6 @@ class Change:
 
     info: DomainInfo
     host: HostId  # the owner that has checked it; no other host has the data of the disks that it adds
-    # By added disk: the volumes that --overwrite accepts in place of removed disks. Void without a ConsentLease.
-    replaces: Mapping[DiskName, AcceptedVolume] = field(default_factory=dict)
 
 
 @serializable

@@ -44,7 +44,6 @@ from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, StateError, VolumeError
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import is_alive
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.open_volume import OpenVolume
@@ -401,8 +400,7 @@ def probe_stopped(records: OwnershipStore, record: Ownership) -> list[VolumeProb
 def inspected(records: OwnershipStore, record: Ownership, found: VolumeProbe) -> VolumeProbe:
     """Return the probe of a volume that is not being written, with the evidence of its acceptance or change log."""
     if accepted := record.accepted_volumes.get(found.disk):
-        in_effect = accepted.agent is None or is_alive(accepted.agent)
-        return replace(found, evidence=INTACT if in_effect and _has_accepted_content(found, accepted) else MODIFIED)
+        return replace(found, evidence=INTACT if _has_accepted_content(found, accepted) else MODIFIED)
     return replace(found, evidence=ChangeLog(records.host_dir, record.uuid, found.disk).inspect(Path(found.path)))
 
 

@@ -168,8 +168,8 @@ def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
     guest = shlex.quote(record.display_name)
     for probe in start.volumes:
         accept = f"`checkpointd disk accept {guest}{_volume_option(record, probe)}`"
-        if displaced := displaced_disks(record, probe):
-            return _not_newest(record, probe, displaced[0])
+        if refusal := removed_disk_refusal(record, probe):
+            return refusal
         match integrity_of(record, probe):
             case Integrity.MODIFIED:
                 return Problem(
@@ -194,9 +194,18 @@ def _volume_option(record: Ownership, probe: VolumeProbe) -> str:
     return "" if is_default else f" --volume {shlex.quote(f'{probe.disk}={probe.path}')}"
 
 
-def _not_newest(record: Ownership, probe: VolumeProbe, disk: str) -> Problem:
-    """Describe why a volume does not continue the removed `disk`."""
-    guest, newest = shlex.quote(record.display_name), record.newest_volume(disk)
+def removed_disk_refusal(record: Ownership, probe: VolumeProbe, host: str = "this host") -> Problem | None:
+    """Return why a volume may not take the place of a removed disk; None: it may, or it takes the place of none.
+    `host`: the name of this host in the text.
+    """
+    if not (displaced := displaced_disks(record, probe)):
+        return None
+    guest, disk = shlex.quote(record.display_name), probe.disk if probe.disk in displaced else displaced[0]
+    # `disk accept` covers one removed disk, so a volume of a second one has to leave that first.
+    paths = (each.path for each in record.volumes if each.identity == probe.identity)
+    commands = [f"checkpointd disk unassign {guest} {shlex.quote(path)}" for path in paths if len(displaced) > 1]
+    commands.append(f"checkpointd disk accept {guest} --disk {disk}{_volume_option(record, probe)}")
+    newest = record.newest_volume(disk)
     if newest is None:
         finding = f"{probe.path} is not known to have its last writes"
         remedy = "Move the guest without that disk to the host on which it last had it, and add the disk there."
@@ -209,8 +218,7 @@ def _not_newest(record: Ownership, probe: VolumeProbe, disk: str) -> Problem:
     return Problem(
         RefusalCode.VOLUME_CHANGED,
         f"The disk '{disk}' was removed from {guest}, and {finding}. The guest does not run with this volume.",
-        f"{remedy} To use this volume as it is, run `checkpointd disk accept {guest} --disk {disk}"
-        f"{_volume_option(record, probe)}`.",
+        f"{remedy} To use this volume as it is, run `{' && '.join(commands)}` on {host}.",
     )
 
 

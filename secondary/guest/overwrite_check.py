@@ -53,14 +53,13 @@ class OverwriteCheck:
         self._records = records
         self._hypervisor = hypervisor
         self._uuid = uuid
-        self._lease = consent.ConsentLease(records, uuid)
 
     def check(self, info: DomainInfo, source: Lineage, disks: GuestDisks | None) -> None:
         """Raise SplitBrainError or VolumeError if begin() would, whatever the content of the source's volumes is.
         Changes nothing. `disks`: of the guest's driver, if it has one.
         """
         self._records.check_versions(self._uuid)
-        record = self._lease.record()
+        record = self._records.load(self._uuid)
         volumes = self.probe(record, self._hypervisor.volume_paths(info), disks)
         unsampled = [replace(each, evidence=each.evidence._replace(samples=(), last_writes=())) for each in volumes]
         self._require(record, unsampled, containment.compare(record, unsampled, source, {}))
@@ -72,7 +71,7 @@ class OverwriteCheck:
         """
         try:
             self._records.check_versions(self._uuid)
-            record = self._lease.record()
+            record = self._records.load(self._uuid)
         except StateError:
             return [_UNNAMED]
         follows = record.copy is Copy.STALE and record.generations  # then other volumes are not part of the guest
@@ -112,17 +111,13 @@ class OverwriteCheck:
         opened: list[VolumeProbe] = []
 
         def confirm(now: Mapping[str, OpenVolume]) -> None:
-            # Since the probe, a volume may have been created or overwritten, and a command or the term may have ended.
+            # Since the probe, a volume may have been created or overwritten, and the term may have ended.
             # That must show before the journal is reset, which destroys the replica and the evidence about it.
-            leased = self._lease.take() if consents else []
-            lapsed = {each.path for each in consents if each not in leased}
-            opened.extend(_probe_again(before, each, now[each.disk], lapsed=each.path in lapsed) for each in volumes)
-            # If the session ends during the reset, the new samples must not make these count as intact replicas.
-            void = [replace(each, expendable=None) for each in leased if each.path in stored.replicas.values()]
+            opened.extend(_probe_again(before, each, now[each.disk]) for each in volumes)
 
             def confirmed(record: Ownership) -> Ownership:
-                self._as_secondary(record, hello, address, opened, content, consents)
-                return record.with_volumes(void) if void else record
+                self._as_secondary(record, hello, address, opened, content)
+                return record
 
             self._records.update(self._uuid, confirmed)
 
@@ -133,7 +128,7 @@ class OverwriteCheck:
             ]
 
             def admitted(record: Ownership) -> Ownership:
-                record = self._as_secondary(record, hello, address, found, content, consents)
+                record = self._as_secondary(record, hello, address, found, content)
                 # After the last check, because a volume without its change log does not boot.
                 for volume in volumes:
                     if _kept_content(before, volume, source) is VolumeContent.UNKNOWN:
@@ -148,9 +143,7 @@ class OverwriteCheck:
         self._records.check_versions(self._uuid)
         with disks.calls.timing("the guest's volumes"):
             paths = self._hypervisor.volume_paths(info)
-        consents = [each for each in self._lease.confirm() if Path(each.path) == paths.get(each.disk)]
-        stored = self._records.load(self._uuid)
-        before = stored.with_volumes(consents)
+        before = self._records.load(self._uuid)
         with disks.calls.timing("the guest's volumes"):
             volumes = self.probe(before, paths, disks)
         proof = containment.prove(before, volumes, source, content)
@@ -254,7 +247,6 @@ class OverwriteCheck:
         address: str,
         volumes: Sequence[VolumeProbe],
         content: Mapping[str, ContentReport],
-        consents: Sequence[VolumeRecord],
     ) -> Ownership:
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
         if record.is_past(hello.arbiter, hello.term) or (record.has_claim and record.is_promotion_cancelled):
@@ -262,7 +254,6 @@ class OverwriteCheck:
         if record.copy is Copy.CURRENT and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
         # Again under the record's lock: the guest may have booted here meanwhile.
-        record = record.with_volumes(filter(consent.is_valid, consents))
         self._require(record, volumes, containment.compare(record, volumes, source, content))
         replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
         return replace(record.standing_by(address, source, replicas, colo=hello.colo), name=info.name)
@@ -293,17 +284,17 @@ def _require_unused(volumes: Sequence[VolumeProbe], disks: GuestDisks | None) ->
             start_gate.require_unused(Path(volume.path))
 
 
-def _probe_again(record: Ownership, volume: VolumeProbe, opened: OpenVolume, *, lapsed: bool) -> VolumeProbe:
+def _probe_again(record: Ownership, volume: VolumeProbe, opened: OpenVolume) -> VolumeProbe:
     """Return a probe for the volume that was opened. If that is to be overwritten because it is blank or discarded,
-    this is verified again. `lapsed`: its consent has ended with its command. Raises VolumeError.
+    this is verified again. Raises VolumeError.
     """
     known = record.volume(volume.path)
     is_void = known is not None and known.content is VolumeContent.DISCARDED and not consent.is_valid(known)
     return replace(
         volume,
         identity=opened.identity,
-        blank=volume.blank and not lapsed and start_gate.probe(volume.disk, opened.source, known).blank,
-        evidence=MODIFIED if lapsed or is_void else volume.evidence,
+        blank=volume.blank and start_gate.probe(volume.disk, opened.source, known).blank,
+        evidence=MODIFIED if is_void else volume.evidence,
     )
 
 

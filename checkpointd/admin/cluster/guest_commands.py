@@ -14,7 +14,6 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
-from checkpointd.admin.cluster.overwrite import Overwrite, describe
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import DomainState
@@ -22,7 +21,6 @@ from checkpointd.cluster.zones import shared_zone_problem
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import requests
-from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import selector
@@ -33,7 +31,6 @@ from checkpointd.util.errors import (
     NoSuchDomainError,
     OwnershipError,
     ProtectionLostError,
-    RefusedError,
     RestartPendingError,
     UnsupportedGuestError,
     UsageError,
@@ -48,28 +45,18 @@ class Operations(Procedure):
     # ------------------------------------------------------------ protect
 
     def protect(
-        self,
-        guest: str,
-        *,
-        standby: str | None = None,
-        overwrite: bool = False,
-        options: Callable[[Options], Options] = dict,
-        wait: bool = True,
+        self, guest: str, *, standby: str | None = None, options: Callable[[Options], Options] = dict, wait: bool = True
     ) -> None:
-        """Add a running guest to the cluster, or change one that is in it. `overwrite`: the standby's existing volumes.
-        `options` returns the guest's new options for its old ones, or raises UsageError.
+        """Add a running guest to the cluster, or change one that is in it. `options` returns the guest's new options
+        for its old ones, or raises UsageError.
         """
         survey = self._await_standbys(standby)
         wanted = survey.host(standby) if standby else None
-        with Overwrite(self._client.rpc, self._output) as leases:
-            if known := survey.find(guest):
-                uuid = self._select(survey, guest)
-                old = survey.state.guests[uuid].spec.options
-                self._reconfigure(survey, uuid, wanted, options(old), leases if overwrite else None)
-            else:
-                uuid = self._add(survey, guest, wanted, options({}), leases if overwrite else None)
-            if leases.is_pending:
-                self._await_overwrite(uuid, leases)
+        if known := survey.find(guest):
+            uuid = self._select(survey, guest)
+            self._reconfigure(survey, uuid, wanted, options(survey.state.guests[uuid].spec.options))
+        else:
+            uuid = self._add(survey, guest, wanted, options({}))
         should_run = known is None or known.state is not GuestState.STOPPED
         if wait and should_run and (problem := self._await_protection(uuid)):
             raise ProtectionLostError(problem)
@@ -89,9 +76,7 @@ class Operations(Procedure):
             self._output.progress("Waiting until a host is ready to be the standby.")
             time.sleep(self.interval)
 
-    def _add(
-        self, survey: Survey, name: str, wanted: Host | None, options: Options, overwrite: Overwrite | None
-    ) -> str:
+    def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options) -> str:
         owner, info = self._locate(survey, name)
         if known := survey.find(info.uuid):
             raise UsageError(f"This guest is in the cluster as {known.name}. {UNCHANGED} Use that name.")
@@ -105,10 +90,7 @@ class Operations(Procedure):
         self._require_mode(spec, owner)
         if wanted:
             self._require_available(survey, wanted, owner, spec.name)
-        occupied = self._occupied(wanted, info) if wanted and overwrite else []
         self._output.plan(f"protect {info.name}, which runs on {owner.name}")
-        if wanted and overwrite and occupied:
-            overwrite.allow(wanted, info, occupied)
         standby = self._admit(survey, spec, owner, wanted)
         guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
@@ -127,9 +109,7 @@ class Operations(Procedure):
             self._output.warn(str(problem))
         return info.uuid
 
-    def _reconfigure(
-        self, survey: Survey, uuid: str, wanted: Host | None, options: Options, overwrite: Overwrite | None
-    ) -> None:
+    def _reconfigure(self, survey: Survey, uuid: str, wanted: Host | None, options: Options) -> None:
         guest = survey.state.guests[uuid]
         spec, chosen = replace(guest.spec, options=options), None
         if spec.options != guest.spec.options:
@@ -143,16 +123,8 @@ class Operations(Procedure):
         admits = needs_standby or (wanted is not None and wanted.id != guest.record.standby)
         if wanted and admits:
             self._require_available(survey, wanted, survey.owner(uuid), spec.name)
-        occupied = self._occupied(wanted, spec.info) if wanted and overwrite else []
-        if wanted and occupied and not (needs_standby or wanted.id == guest.record.standby):
-            raise UsageError(
-                f"--overwrite ends with this command, and no sync to {wanted.name} would begin now. {UNCHANGED} Repeat "
-                f"it while {spec.name} runs without a standby, or remove those volumes."
-            )
-        differs = spec != guest.spec or needs_standby or prefers_other or occupied
+        differs = spec != guest.spec or needs_standby or prefers_other
         self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
-        if wanted and overwrite and occupied:
-            overwrite.allow(wanted, spec.info, occupied)
         if admits:
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted)
             spec = replace(spec, preferred_standby=chosen.id, next_standby=None)
@@ -162,26 +134,6 @@ class Operations(Procedure):
         if spec.options != guest.spec.options:
             flags = " ".join(f"--{name}={value}" for name, value in sorted(spec.options.items()))
             self._output.line(f"Options of {spec.name}: {flags or 'none'}.")
-
-    def _occupied(self, host: Host, info: DomainInfo) -> list[VolumeRecord]:
-        """Report and return what --overwrite would destroy on a host."""
-        try:
-            found = self._client.rpc.call(host, requests.OccupiedVolumes(info, None))
-        except CheckpointdError as error:
-            raise RefusedError(f"{host.name} cannot be the standby of {info.name}. {UNCHANGED} {error}") from error
-        if found:
-            self._output.line(f"To be overwritten: {describe(host, found)}.")
-        return found
-
-    def _await_overwrite(self, uuid: str, overwrite: Overwrite) -> None:
-        """Wait until the sync has begun, or another standby protects the guest."""
-        for survey in self._surveys("The sync has not begun yet"):
-            guest = survey.guest(uuid)
-            if not overwrite.is_pending or guest.state is GuestState.PROTECTED:
-                return
-            if self.is_stuck(survey, uuid) or guest.state is GuestState.STOPPED:
-                raise ProtectionLostError(f"{guest.name} is {guest.state}. {guest.detail}")
-            self._output.progress("Waiting until the sync begins.")
 
     def _require_reloadable(self, spec: GuestSpec, owner: Host) -> None:
         """Raise what the guest's running primary would, which has its own configuration file and its standby."""

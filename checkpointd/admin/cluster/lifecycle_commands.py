@@ -6,7 +6,7 @@ Each makes one request per guest (cluster/machine/lifecycle.py), which the agent
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -14,14 +14,12 @@ from typing import Final, TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.forced_stop import forced_stop
-from checkpointd.admin.cluster.overwrite import Overwrite, describe
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.reports import DomainState
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.waiting import Deadline
 from checkpointd.ha import requests
-from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.schema import Change, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import HostId
 from checkpointd.util.definition import Edit
@@ -189,9 +187,9 @@ class Lifecycle(Procedure):
 
     # ------------------------------------------------------------ configure
 
-    def configure(self, guest: str, edit: Edit, *, restart: bool = False, overwrite: bool = False) -> None:
+    def configure(self, guest: str, edit: Edit, *, restart: bool = False) -> None:
         """Change a guest's definition, once its owner and a standby have accepted it. `restart`: required if the guest
-        runs. `overwrite`: what other hosts have at the paths of added disks.
+        runs.
         """
         survey, uuid = self._begin_shutdown(guest)
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
@@ -212,31 +210,20 @@ class Lifecycle(Procedure):
         self._output.line("\n  ".join([f"Changes to {spec.name}:", *new.differences]))
         if spec.shutdown or spec.move_to or (runs and spec.change):
             raise ClusterError(f"{spec.name} is being stopped, changed or moved. {UNCHANGED} Retry afterwards.")
-        added = self._client.rpc.call(owner, requests.CheckAddedDisks(spec.info, new.info))
-        occupied = self._occupied_hosts(survey, spec.info, new.info, added, overwrite=overwrite)
-        if (occupied or added.replaced) and not runs:
-            raise UsageError(
-                f"--overwrite ends with this command, and a stopped guest is not synced. {UNCHANGED} Start it, and "
-                "repeat this command with --restart."
-            )
+        self._check_added_disks(survey, spec.info, new.info)
         self._output.plan(f"{'restart' if runs else 'store'} {spec.name} with these changes")
         if runs and not restart:
             raise UsageError(
                 f"The changes need a restart of {spec.name}. {UNCHANGED} Add --restart, or first run `checkpointd stop "
                 f"{shlex.quote(spec.name)}`."
             )
-        with Overwrite(self._client.rpc, self._output) as leases:
-            for host, consents in occupied.items():
-                leases.allow(survey.state.hosts[host], new.info, consents)
-            if added.replaced:
-                leases.allow(owner, new.info, ())
-            self._change(survey, Change(new.info, owner.id, added.replaced), occupied)
+        self._change(survey, Change(new.info, owner.id))
 
-    def _change(self, survey: Survey, new: Change, occupied: Collection[HostId]) -> None:
+    def _change(self, survey: Survey, new: Change) -> None:
         """Request a definition that the owner has accepted, and wait for the restart of a guest that runs."""
         uuid = new.info.uuid
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
-        standby = self._prepare_standby(survey, replace(spec, info=new.info), occupied)
+        standby = self._prepare_standby(survey, replace(spec, info=new.info))
         requested = lifecycle.configure(spec, new, standby.id)
         # After a move, the guest would restart without the change.
         self._update(survey, uuid, requested, standby, survey.state.guests[uuid].record)
@@ -249,47 +236,36 @@ class Lifecycle(Procedure):
         else:
             self._output.line(f"They take effect with `checkpointd start {shlex.quote(spec.name)}`.")
 
-    def _occupied_hosts(
-        self, survey: Survey, old: DomainInfo, new: DomainInfo, added: requests.AddedDisks, *, overwrite: bool
-    ) -> dict[HostId, list[VolumeRecord]]:
-        """Return the data that an added disk would replace, by host. Raises VolumeError if there is any, or if the
-        owner's volume is stale, unless `overwrite`. A host that is down keeps its data by the containment rule.
+    def _check_added_disks(self, survey: Survey, old: DomainInfo, new: DomainInfo) -> None:
+        """Raise VolumeError if the owner's volume of an added disk is stale, or another host has other data at its
+        path. A host that is down keeps its data by the containment rule.
         """
         owner = survey.owner(old.uuid)
+        added = self._client.rpc.call(owner, requests.CheckAddedDisks(old, new))
         disks = {disk: added.continued.get(disk) for disk in new.disks.keys() - old.disks.keys()}
         up = [host for host in survey.hosts_up if host != owner and disks]
         results = self._client.rpc.call_all(up, requests.OccupiedVolumes(new, disks))
-        occupied = {}
-        findings = [
-            f"the removed disk '{each.replaces}': {each.path} on {owner.name} is not known to have its last writes"
-            for each in added.replaced.values()
-        ]
+        findings = [f"{owner.name}: {each}" for each in added.refusals]
         for host in sorted(up, key=lambda each: each.name):
-            if not isinstance(result := results[host.id], list):
+            if not isinstance(result := results[host.id], str):
                 raise VolumeError(
                     f"{host.name} may have newer data for an added disk than {owner.name}, and cannot be checked. "
                     f"{UNCHANGED} {result}"
                 )
             if result:
-                occupied[host.id] = result
-                findings.append(describe(host, result))
-        if findings and not overwrite:
+                findings.append(f"{host.name}: {result}")
+        if findings:
             heading = (
-                f"Other hosts may have newer data for an added disk than {owner.name}. {UNCHANGED} To keep that data, "
-                "move the guest to its host first. To destroy it, add --overwrite."
+                f"An added disk may replace newer data. {UNCHANGED} Resolve the following, and repeat this command."
             )
             raise VolumeError("\n  ".join([heading, *findings]))
-        if findings:
-            self._output.line("\n  ".join(["To be overwritten:", *findings]))
-        return occupied
 
-    def _prepare_standby(self, survey: Survey, spec: GuestSpec, occupied: Collection[HostId]) -> Host:
+    def _prepare_standby(self, survey: Survey, spec: GuestSpec) -> Host:
         """Return the standby that has accepted the definition in `spec`, and has created the added volumes."""
         uuid = spec.info.uuid
         owner, last = survey.owner(uuid), survey.state.guests[uuid].record.standby or spec.next_standby
         available = survey.alternatives_to(owner.id)
         wanted = next((host for host in available if host.id == last), None)
-        wanted = wanted or next((host for host in available if host.id in occupied), None)
         return self._admit(survey, spec, owner, wanted)
 
     # ------------------------------------------------------------ waiting

@@ -87,8 +87,7 @@ class Procedure:
             return
         tasks = [task for spec in self._specs.values() if (task := _remaining_task(self._latest, spec))]
         tasks += [f"drain {host.name}" for host in self._hosts.values() if host.drain]
-        # A change that replaces a removed disk needs the consent, which has ended with the command.
-        changed = (spec for spec in self._specs.values() if spec.change and not spec.change.replaces)
+        changed = (spec for spec in self._specs.values() if spec.change)
         tasks += [f"keep the new definition of {spec.name} for its next boot" for spec in changed]
         if tasks and self._is_frozen:
             error.add_note(

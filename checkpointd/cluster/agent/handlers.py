@@ -7,25 +7,21 @@ import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster.local.admission import pair_state
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.local.reconfiguration import check_added_disks, redefine
 from checkpointd.cluster.local.services import variables
-from checkpointd.cluster.local.volumes import required_consent
+from checkpointd.cluster.local.volumes import describe_occupied
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.ha import requests
-from checkpointd.ha.consent import LEASE_TIMEOUT, ConsentLease
-from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.requests import Status
 from checkpointd.ha.schema import ClusterState
 from checkpointd.util import codec
-from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.errors import CheckpointdError, ClusterError, StateError, VolumeError
+from checkpointd.util.errors import CheckpointdError, ClusterError, StateError
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
@@ -52,13 +48,12 @@ class BlockingHandlers:
             requests.PrepareStandby: lambda spec, owner, sparse: local.prepare_standby(spec, owner, sparse),
             requests.DescribeGuest: lambda name: local.describe_guest(name),
             requests.Redefine: lambda spec, edit: redefine(local.hypervisor, local.records, spec, edit),
-            requests.CheckAddedDisks: partial(check_added_disks, local.hypervisor, local.records),
-            requests.OccupiedVolumes: lambda info, added: required_consent(
-                local.hypervisor, local.records, info, added
+            requests.CheckAddedDisks: lambda old, new: check_added_disks(
+                local.hypervisor, local.records, old, new, local.name
             ),
-            requests.GrantConsent: self.grant_consent,
-            requests.RenewConsent: lambda uuid, volumes: ConsentLease(local.records, uuid).renew(volumes),
-            requests.WithdrawConsent: lambda uuid: ConsentLease(local.records, uuid).end(),
+            requests.OccupiedVolumes: lambda info, added: describe_occupied(
+                local.hypervisor, local.records, info, added, local.name
+            ),
             requests.CheckColo: lambda info: local.hypervisor.check_colo(info),
             requests.CheckOptions: lambda uuid, options: local.check_options(uuid, options),
             requests.ReadPairState: lambda uuid: pair_state(local.records.load(uuid)),
@@ -83,14 +78,6 @@ class BlockingHandlers:
         except OSError as error:
             raise StateError(f"Cannot read {error.filename}: {error.strerror}. Check that file.") from error
         return [event for event in events if guest in (None, event.guest, event.uuid)]
-
-    def grant_consent(self, info: DomainInfo, volumes: Sequence[VolumeRecord]) -> None:
-        """See requests.GrantConsent."""
-        own = self._local.hypervisor.volume_paths(info)
-        for volume in volumes:
-            if Path(volume.path) != own.get(volume.disk):
-                raise VolumeError(f"{volume.path!r} is not a volume of the guest, so it is left untouched. Retry.")
-        ConsentLease(self._local.records, info.uuid).grant(volumes, LEASE_TIMEOUT * self._options.timeout_factor)
 
     def run_command(self, words: Sequence[str]) -> requests.CommandResult:
         """Run a forwarded command in a separate process, which first checks that it is allowed."""

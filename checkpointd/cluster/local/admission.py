@@ -51,11 +51,13 @@ def prepare(
     hypervisor: Hypervisor,
     records: OwnershipStore,
     readiness: ReadinessCheck,
+    host: str,
 ) -> Problem | None:
     """Provide a guest's volumes, and run the readiness check with them. After a refusal, nothing has changed. Takes
-    about a second, and longer if it creates volumes. `sparse`: see requests.SparseDisks. Raises CheckpointdError.
+    about a second, and longer if it creates volumes. `sparse`: see requests.SparseDisks. `host`: this host's name.
+    Raises CheckpointdError.
     """
-    with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse):
+    with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
         if problem := readiness.problem(info):
             raise _RefusedError
         hypervisor.volumes(info)  # that check omits them during a session, and `configure` may have changed the disks

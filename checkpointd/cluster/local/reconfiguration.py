@@ -1,16 +1,11 @@
-"""The checks of `checkpointd configure` on one host, and the boot that replaces a removed disk."""
+"""The checks of `checkpointd configure` on one host."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 from checkpointd.cluster.machine import lifecycle
-from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.ha import consent, start_gate, start_rules
-from checkpointd.ha.ownership import AcceptedVolume, Ownership
+from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.requests import AddedDisks
 from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
@@ -18,7 +13,6 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor
 from checkpointd.util.check_result import mib
 from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.errors import HypervisorError, UsageError, VolumeError
-from checkpointd.util.proc import identify
 
 
 def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, edit: Edit) -> Definition:
@@ -51,39 +45,17 @@ def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, e
     return definition
 
 
-def check_added_disks(hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo) -> AddedDisks:
-    """As the guest's owner, compare the volumes that `new` adds with their lineage. Raises CheckpointdError."""
-    record, result = records.load(old.uuid), AddedDisks({}, {})
+def check_added_disks(
+    hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo, host: str
+) -> AddedDisks:
+    """As the guest's owner, compare the volumes that `new` adds with their lineage. `host`: this host's name. Raises
+    CheckpointdError.
+    """
+    record, result = records.load(old.uuid), AddedDisks({}, [])
     added = {disk: path for disk, path in hypervisor.volume_paths(new).items() if disk not in old.disks}
     for volume in start_gate.probe_paths(added):
-        if displaced := start_rules.displaced_disks(record, start_gate.inspected(records, record, volume)):
-            result.replaced[volume.disk] = consent.to_boot(volume, displaced[0])
+        if refusal := start_rules.removed_disk_refusal(record, start_gate.inspected(records, record, volume), host):
+            result.refusals.append(str(refusal))
         elif newest := record.newest_volume(volume.disk):
             result.continued[volume.disk] = newest.disk_id
     return result
-
-
-@contextmanager
-def replacing(records: OwnershipStore, uuid: str, volumes: Mapping[str, AcceptedVolume]) -> Iterator[None]:
-    """Accept these volumes (Change.replaces) for the boot in the `with` block, unless the command has ended. If the
-    block raises, the removed disks have their lineage and their change logs again. Raises StateError.
-    """
-    if volumes:  # the agent may have been killed in an earlier attempt
-        records.update(uuid, Ownership.without_accepted_by_agent)
-    if not (volumes and consent.ConsentLease(records, uuid).is_held()):
-        yield
-        return
-    before = records.load(uuid)
-    identities = {each.identity for each in volumes.values()}
-    disks = {*volumes, *(each.disk for each in before.volumes if each.identity in identities)}
-    accepted = {disk: replace(each, agent=identify()) for disk, each in volumes.items()}
-    logs = [ChangeLog(records.host_dir, uuid, disk) for disk in volumes]
-    saved = [(log, log.take()) for log in logs]
-    try:
-        records.update(uuid, lambda record: record.with_accepted(accepted))
-        yield
-    except BaseException:
-        for log, content in saved:  # first: with the log of this boot, a modified volume would count as the newest
-            log.restore(content)
-        records.update(uuid, lambda record: record.without_accepted_by_agent().with_lineage_of(disks, before))
-        raise

@@ -20,7 +20,6 @@ import checkpointd
 from checkpointd.cluster.local import final_disks, volumes
 from checkpointd.cluster.local.learners import StoppedGuestSenders, report_of
 from checkpointd.cluster.local.probes import Probes
-from checkpointd.cluster.local.reconfiguration import replacing
 from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
 from checkpointd.cluster.local.settings import Drift, drift
 from checkpointd.cluster.local.volume_check import VolumeCheck
@@ -226,6 +225,11 @@ class LocalHost:
         self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
         self._retained: Mapping[str, int] = {}  # SecondaryStatus.retained_bytes, as last observed
         self._prepared: dict[str, tuple[float, DomainInfo, Hashable]] = {}  # by UUID: the last passed check
+
+    @property
+    def name(self) -> str:
+        """The name of this host in the cluster."""
+        return self._host.name
 
     def _now(self) -> float:
         """Return the clock's time in s."""
@@ -760,8 +764,7 @@ class LocalHost:
                 volumes.require_data(self.records, info, disk, path)
         self._reclaim_memory(info)
         try:
-            with replacing(self.records, info.uuid, spec.change.replaces if spec.change else {}):
-                self.hypervisor.boot(info, self._state_dir)
+            self.hypervisor.boot(info, self._state_dir)
         except HypervisorError:
             self.hypervisor.clear_end(info.uuid)
             raise
@@ -809,7 +812,7 @@ class LocalHost:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
                 if (guest, volumes_then) != (info, self._volumes(info)) or self._now() - checked > CHECK_VALIDITY:
                     checked = self._now()
-                    if problem := admission.prepare(info, sparse, self.hypervisor, self.records, readiness):
+                    if problem := admission.prepare(info, sparse, self.hypervisor, self.records, readiness, self.name):
                         return problem
                 self._prepared[info.uuid] = checked, info, self._volumes(info)
         except CheckpointdError as error:
@@ -818,7 +821,7 @@ class LocalHost:
 
     def _volumes(self, info: DomainInfo) -> Hashable:
         """Return a value that changes with the guest's volumes, their entries in its record, and any consent."""
-        record = consent.ConsentLease(self.records, info.uuid).record()
+        record = self.records.load(info.uuid)
         found = tuple(start_gate.probe_paths(self.hypervisor.volume_paths(info)))
         return record.volumes, found, tuple(map(consent.is_valid, record.volumes))
 

@@ -7,7 +7,7 @@ renamed last. So after a crash, a volume at the guest's path is either in the re
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -37,28 +37,25 @@ def sparse_disks(hypervisor: Hypervisor, info: DomainInfo) -> dict[str, int]:
 
 @contextmanager
 def provided(
-    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, sparse: Mapping[str, int]
+    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, sparse: Mapping[str, int], host: str
 ) -> Iterator[None]:
     """Make sure that each disk of a guest has a volume to which the secondary may write. If this or the `with` block
     raises, the volumes and the record are as before. Raises VolumeError, OwnershipError and StateError.
 
-    A volume with unknown data needs a ConsentLease, and enters the record only with its first session. The secondary
-    checks the generations of the guest's own volumes. `sparse`: the owner's sparse_disks().
+    The secondary checks the generations of the guest's own volumes. `sparse`: the owner's sparse_disks(). `host`: this
+    host's name.
     """
-    consented = {each.path for each in consent.ConsentLease(records, info.uuid).confirm()}
-    for volume in _occupied(hypervisor, records, info, WITH_LINEAGE):
-        if volume.path not in consented:
+    if occupied := _occupied(hypervisor, records, info):
+        findings = []
+        for volume in occupied:
             ours = hypervisor.creates_volumes or start_gate.owners_of(records, volume.identity)
             what = "contains data of unknown origin" if ours else f"exists, and was not created for {info.name}"
-            raise VolumeError(
-                f"{volume.path} {what}, so it is left untouched. To destroy its data, run `checkpointd protect "
-                f"{shlex.quote(info.name)} --standby HOST --overwrite`."
-            )
-        start_gate.require_unused(Path(volume.path))
+            findings.append(f"{volume.path} {what}, so it is left untouched.")
+        raise VolumeError(" ".join([*findings, _remedy(records, info, occupied, host)]))
     before = records.load(info.uuid)
     new: list[VolumeRecord] = []
     missing = {disk: path for disk, path in hypervisor.volume_paths(info).items() if not path.exists()}
-    if (consented or missing) and before.arbiter is ArbiterKind.CLUSTER and before.is_owner:
+    if missing and before.arbiter is ArbiterKind.CLUSTER and before.is_owner:
         raise OwnershipError(
             f"This host owns {info.name} by its own record, so no volume was changed. Its agent adopts a later record "
             "by itself. See `checkpointd status`."
@@ -96,51 +93,103 @@ def provided(
         undo.pop_all()
 
 
-def _occupied(
-    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, own: Collection[VolumeContent]
-) -> list[VolumeProbe]:
-    """Return the volumes at a guest's paths that have other data than its `own`, or were not created for it. Raises
+def _occupied(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo) -> list[VolumeProbe]:
+    """Return the volumes at a guest's paths that have other data than its own, or were not created for it. Raises
     VolumeError if one is another guest's, and StateError.
     """
     record, found = records.load(info.uuid), []
     for volume in start_gate.probe_paths(hypervisor.volume_paths(info)):
         known = record.volume(volume.path)
         assigned = known is not None and known.identity == volume.identity
-        if not volume.identity or (known and assigned and known.content in own) or consent.is_valid(known):
+        if not volume.identity or (known and assigned and known.content in WITH_LINEAGE) or consent.is_valid(known):
             continue
-        for other in start_gate.owners_of(records, volume.identity):
-            if other.uuid != info.uuid:
-                raise VolumeError(
-                    f"{volume.path} belongs to the guest {other.display_name}, so it is left untouched. If that guest "
-                    f"no longer needs it, run `checkpointd disk unassign {other.uuid} {shlex.quote(volume.path)}` on "
-                    "that host."
-                )
+        _require_no_other_guest(records, info, volume)
         is_ours = assigned or hypervisor.creates_volumes
         if not (is_ours and start_gate.probe(volume.disk, Path(volume.path), known).blank):
             found.append(volume)
     return found
 
 
-def required_consent(
-    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, added: Mapping[str, str | None] | None
-) -> list[VolumeRecord]:
-    """Return what --overwrite would destroy here. For `added` see requests.OccupiedVolumes. Changes nothing. Raises
-    VolumeError and StateError.
+def _require_no_other_guest(records: OwnershipStore, info: DomainInfo, volume: VolumeProbe) -> None:
+    for other in start_gate.owners_of(records, volume.identity):
+        if other.uuid != info.uuid:
+            raise VolumeError(
+                f"{volume.path} belongs to the guest {other.display_name}, so it is left untouched. If that guest no "
+                f"longer needs it, run `checkpointd disk unassign {other.uuid} {shlex.quote(volume.path)}` on that "
+                "host."
+            )
+
+
+def describe_occupied(
+    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, added: Mapping[str, str | None], host: str
+) -> str:
+    """See requests.OccupiedVolumes. `host`: this host's name. Raises VolumeError and StateError."""
+    record = records.load(info.uuid)
+    paths = {disk: path for disk, path in hypervisor.volume_paths(info).items() if disk in added}
+    # The containment rule decides on the copies of a disk that the owner continues.
+    copies = {
+        each.identity
+        for each in record.volumes
+        if each.content in WITH_LINEAGE and each.disk_id == added.get(each.disk)
+    }
+    present = (each for each in start_gate.probe_paths(paths) if each.identity and each.identity not in copies)
+    if not (found := [each for each in present if not consent.is_valid(record.volume(each.path))]):
+        return ""
+    for volume in found:
+        _require_no_other_guest(records, info, volume)
+    remedy = _remedy(records, info, found, host, is_replicating=record.has_replica and record.is_standby)
+    return (
+        f"The data on {', '.join(each.path for each in found)} may be newer than the owner's. To keep it, move the "
+        f"guest to {host} first, or use another path. {remedy}"
+    )
+
+
+def _remedy(
+    records: OwnershipStore,
+    info: DomainInfo,
+    occupied: Sequence[VolumeProbe],
+    host: str,
+    *,
+    is_replicating: bool = False,
+) -> str:
+    """Return the sentence with the commands after which a sync may use the paths of these volumes. Raises VolumeError
+    if one is in use, and StateError. `is_replicating`: a session uses this host's copy, so `discard` is refused.
+
+    `discard` suits every kind of volume, and destroys nothing before the sync, but it covers all that this host has of
+    the guest. So if the host has more, the volumes are removed instead, where the agent can create them again.
     """
-    if added is None:
-        found = _occupied(hypervisor, records, info, TRACKED)
-    else:
-        record = records.load(info.uuid)
-        paths = {disk: path for disk, path in hypervisor.volume_paths(info).items() if disk in added}
-        # The containment rule decides on the copies of a disk that the owner continues.
-        copies = {
-            each.identity
-            for each in record.volumes
-            if each.content in WITH_LINEAGE and each.disk_id == added.get(each.disk)
-        }
-        present = (each for each in start_gate.probe_paths(paths) if each.identity and each.identity not in copies)
-        found = [each for each in present if not consent.is_valid(record.volume(each.path))]
-    return [consent.to_destroy(Path(each.path), each.identity, each.disk) for each in found]
+    record, paths = records.load(info.uuid), [each.path for each in occupied]
+    identities = {each.identity for each in occupied}
+    known = [each for each in record.volumes if each.path in paths or each.identity in identities]
+    has_more = record.has_replica or len(known) < len(record.volumes)
+    # The UUID, because this host may have no record with the guest's name.
+    guest = info.uuid + (f" --namespace {shlex.quote(records.namespace)}" if records.namespace else "")
+    removals = [removal_command(Path(path)) for path in paths]
+    # Without one of its attached disks, the rest of a copy would be of unknown origin.
+    if has_more and all(removals) and not any(each.content in TRACKED for each in known):
+        for path in paths:
+            start_gate.require_unused(Path(path))  # `rm` does not check that
+        unassign = [f"checkpointd disk unassign {guest} {shlex.join(each.path for each in known)}"] if known else []
+        return f"To destroy that data, run `{' && '.join([*unassign, *removals])}` on {host}."
+    loss = f"that data and the rest of {host}'s copy of {info.name}" if has_more else "that data"
+    commands = f"checkpointd disk assign {guest} {shlex.join(paths)} && checkpointd discard {guest}"
+    if is_replicating:
+        return (
+            f"To stop the guest, and let the next sync destroy {loss}, run `checkpointd stop {shlex.quote(info.name)} "
+            f"&& {commands}` on {host}. Start the guest after the change."
+        )
+    return f"To let the next sync destroy {loss}, run `{commands}` on {host}."
+
+
+def removal_command(path: Path) -> str:
+    """Return the shell command with which an operator removes a volume; "": the agent could not create it again."""
+    try:
+        lvm = allocation.logical_volume(path)
+    except VolumeError:
+        return ""
+    if lvm:
+        return shlex.join(["lvremove", "/".join(lvm)])
+    return shlex.join(["rm", str(path)]) if path.is_file() and not path.is_symlink() else ""
 
 
 def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRecord]) -> None:

@@ -47,11 +47,7 @@ OWNERSHIP = o.Ownership(
     generations=("first", "second"),
     volumes=(o.VolumeRecord("/dev/vg/web", "volume", o.VolumeContent.GUEST, "xvda", "disk ID", "second"),),
     removed_disks={"xvdb": "first"},
-    accepted_volumes={
-        "xvdb": o.AcceptedVolume(
-            "/dev/vg/data", "other volume", ContentId(_STAMP, 8), "xvdb", HostIdentity("boot", 9, 10)
-        )
-    },
+    accepted_volumes={"xvdb": o.AcceptedVolume("/dev/vg/data", "other volume", ContentId(_STAMP, 8), "xvdb")},
     peer=o.PeerAddress("192.0.2.2", 2),
     conflict=_PROBLEM,
     last_yield=o.LastYield(Resource.STORAGE, 9),

@@ -75,10 +75,10 @@ def estimate(site: Site, kind: str) -> None:
     site.served_by(site.a)
 
 
-def reconfigure(site: Site, config: str, options: str = "") -> None:
+def reconfigure(site: Site, config: str) -> None:
     """Restart the guest on host a with another configuration."""
     write_configuration(site, config)
-    site.a.checkpointd(f"configure web {FILE} --restart {options}", "is protected by b")
+    site.a.checkpointd(f"configure web {FILE} --restart", "is protected by b")
     site.served_by(site.a, booted=True)
 
 

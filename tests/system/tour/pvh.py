@@ -6,10 +6,11 @@ import re
 import secrets
 
 from tests.support.docs.examples import code_block
+from tests.support.harness import advice
 from tests.support.lab.guests import ADDRESS
 from tests.support.tour import debian
 from tests.support.tour.plan import step
-from tests.support.tour.site import Site, in_parallel, until
+from tests.support.tour.site import Host, Site, in_parallel, until
 from tests.system.tour import procedures
 from tests.system.tour.installation import (
     FILE,
@@ -37,6 +38,14 @@ def with_disks(**volumes: str) -> str:
         f', "format=raw,vdev={name},access=rw,script=block-checkpointd,target={path}"' for name, path in volumes.items()
     )
     return PVH.replace(f'{VOLUME}"', f'{VOLUME}"{disks}')
+
+
+def run_remedies(refusal: str, *hosts: Host) -> None:
+    """Run the command line that a refusal prints for each of these hosts."""
+    remedies = advice.advised(refusal)
+    assert [name for name, _ in remedies] == [host.name for host in hosts]
+    for host, (_, line) in zip(hosts, remedies, strict=True):
+        host.run(f"echo y | ({line})")  # lvremove prompts also without a terminal
 
 
 # -- docs/guide/cluster.md -------------------------------------------------------------------------------------------
@@ -216,14 +225,15 @@ def restored_volume(site: Site) -> None:
 
 @step(after=protect)
 def purge(site: Site) -> None:
-    """`unprotect --purge` deletes the replica. `protect` overwrites other data only with `--overwrite`."""
+    """`unprotect --purge` deletes the replica. `protect` overwrites other data only after `discard`."""
     a, b = site.a, site.b
     a.checkpointd("unprotect web --purge")
     assert "web" not in b.run("lvs; xl list")
     b.run(f"lvcreate --yes --name web --size {debian.SIZE}b vg; echo precious | dd of={VOLUME} conv=fsync")
-    a.checkpointd("protect web", "--overwrite", code=None)
+    refusal = a.checkpointd("protect web", "checkpointd discard", code=None)
     b.run(f"head -c 8 {VOLUME}", "precious")
-    a.checkpointd("protect web --standby b --overwrite", "is protected by b")
+    run_remedies(refusal, b)
+    a.checkpointd("protect web", "is protected by b")
     procedures.check_replica(site, b)
 
 
@@ -424,15 +434,17 @@ def add_disks(site: Site) -> None:
 
 @step(after=add_disks)
 def removed_disk(site: Site) -> None:
-    """A removed disk that was modified is added again only with `--overwrite`."""
+    """A removed disk that was modified is added again only after the commands that `configure` prints."""
     a = site.a
     reconfigure(site, PVH)
     a.checkpointd(f"disk unassign web {LARGE}")
     a.run(f"echo modified | dd of={THIN} conv=fsync")
     a.write(FILE, with_disks(xvdb=THIN))
-    a.checkpointd(f"configure web {FILE} --restart", "--overwrite", code=None)
+    refusal = a.checkpointd(f"configure web {FILE} --restart", "(?s)disk accept.*lvremove vg/web-data", code=None)
     site.served_by(a)
-    reconfigure(site, with_disks(xvdb=THIN), "--overwrite")
+    with a.stays_protected():
+        run_remedies(refusal, a, site.b)
+    reconfigure(site, with_disks(xvdb=THIN))
     site.b.checkpointd(f"disk quiesce web -- dd if={THIN} iflag=direct count=1", "modified")
 
 

@@ -125,6 +125,7 @@ ORDINARY_COMMANDS = {
     "start",
     "switchover",
     "drain",
+    "protect",
     "undrain",
     "reload",
     "drill",

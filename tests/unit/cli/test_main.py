@@ -43,7 +43,7 @@ def test_help_lists_each_command_once_in_its_group(capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("command", "everyday", "rare"),
     [
-        ("protect", "--interval", "--overwrite"),
+        ("protect", "--interval", "--state-dir"),
         ("primary", "--secondary", "--unsafe-disk"),
         ("check", "--json", "--run-dir"),
         ("disk quiesce", "--timeout", "--state-dir"),

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, patch
@@ -12,7 +11,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from checkpointd.admin import ownership_overrides
-from checkpointd.cluster.local.reconfiguration import check_added_disks, replacing
+from checkpointd.cli import main
+from checkpointd.cluster.local.reconfiguration import check_added_disks
 from checkpointd.cluster.local.volumes import require_data
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
@@ -21,8 +21,8 @@ from checkpointd.ha import consent, start_gate
 from checkpointd.ha.containment import Reason, compare
 from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, VolumeContent
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
-from tests.support.rigs.consent import overwriting
+from checkpointd.util.errors import OwnershipError, VolumeError
+from tests.support.harness import advice
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
 
 OTHER = WEB[:-2] + "22"
@@ -53,19 +53,19 @@ class Host(OwnedHost):
     def boot_other_guest(self) -> None:
         start_gate.admit(self.records, OTHER, "other", "other domain", {"xvda": self.data})
 
-    @contextmanager
-    def configure_overwrite(self, path: Path) -> Iterator[None]:
-        hypervisor = Mock(volume_paths=lambda _: {"xvdb": path})
-        added = check_added_disks(hypervisor, self.records, Mock(uuid=WEB, disks={}), Mock())
-        self.replaces = added.replaced
-        with overwriting(self.records, WEB, ()):
-            yield
+    def refusals(self, added: dict[str, Path]) -> list[str]:
+        """Return what `configure` prints for these added disks."""
+        hypervisor = Mock(volume_paths=lambda _: added)
+        return check_added_disks(hypervisor, self.records, Mock(uuid=WEB, disks={}), Mock(), "alpha").refusals
 
-    def boot_with(self, path: Path, *, fails: bool = False) -> None:
-        with suppress(HypervisorError), replacing(self.records, WEB, self.replaces):
-            self.attach(path)
-            if fails:
-                raise HypervisorError("The guest's bridge is missing.")
+    def run_remedies(self, added: dict[str, Path]) -> None:
+        remedies = advice.advised(" ".join(self.refusals(added)))
+        assert [host for host, _ in remedies] == ["alpha"] * len(added)
+        for _, line in remedies:
+            advice.execute(line, self._run)
+
+    def _run(self, *words: str) -> None:
+        assert main.main([*words, "--state-dir", str(self.state_dir), "--run-dir", str(self.state_dir)]) == 0
 
 
 @pytest.fixture
@@ -73,64 +73,52 @@ def host(tmp_path: Path) -> Host:
     return Host(tmp_path)
 
 
-def test_overwrite_boots_a_modified_volume_as_a_new_disk(host: Host) -> None:
+def modify(host: Host) -> dict[str, Path]:
     host.data.write_bytes(b"b" * SIZE)
+    return {"xvdb": host.data}
+
+
+def exchange(host: Host) -> dict[str, Path]:
+    host.attach(host.new, "xvdc")
+    host.remove_disk()
+    return {"xvdb": host.new, "xvdc": host.data}
+
+
+ADDED: dict[str, Callable[[Host], dict[str, Path]]] = {
+    "modified": modify,
+    "other volume": lambda host: {"xvdb": host.new},
+    "other name": lambda host: {"xvdc": host.data},
+    "names exchanged": exchange,
+}
+
+
+@pytest.mark.parametrize("case", ADDED)
+@pytest.mark.parametrize("has_session", [False, True], ids=["at once", "after a session"])
+def test_refused_volume_boots_as_a_new_disk_after_the_printed_commands(
+    host: Host, case: str, *, has_session: bool
+) -> None:
+    added = ADDED[case](host)
     old_ids = {each.disk_id for each in host.record.volumes}
-    with host.configure_overwrite(host.data):
-        assert not consent.ConsentLease(host.records, WEB).confirm(), "no sync may overwrite the owner's volume"
-        host.boot_with(host.data)
-    assert host.record.lineage.disks.attached["xvdb"] not in old_ids
+    host.run_remedies(added)
+    if has_session:
+        host.remove_disk()
+    assert not host.refusals(added)
+    for disk, path in added.items():
+        host.attach(path, disk)
+        assert host.record.lineage.disks.attached[disk] not in old_ids
 
 
-def test_failed_overwrite_does_not_make_a_restored_backup_the_newest_volume(host: Host) -> None:
-    host.data.write_bytes(b"b" * SIZE)
-    with host.configure_overwrite(host.data):
-        host.boot_with(host.data, fails=True)
-    with pytest.raises(OwnershipError, match="--disk xvdb"):
-        host.attach(host.data)
-
-
-def test_failed_overwrite_leaves_the_newest_volume_usable(host: Host) -> None:
-    with host.configure_overwrite(host.new):
-        host.boot_with(host.new, fails=True)
+def test_acceptance_covers_no_later_content(host: Host) -> None:
+    host.run_remedies({"xvdb": host.new})
+    host.new.write_bytes(b"n" * SIZE)
     with pytest.raises(OwnershipError, match="--disk xvdb"):
         host.attach(host.new)
-    host.attach(host.data)
 
 
-def test_overwrite_covers_no_later_content(host: Host) -> None:
-    with host.configure_overwrite(host.new):
-        host.new.write_bytes(b"n" * SIZE)
-        with pytest.raises(OwnershipError, match="--disk xvdb"):
-            host.boot_with(host.new)
-
-
-@pytest.mark.parametrize("remedy", ["overwrite", "accept"])
-def test_overwrite_ends_with_a_killed_agent(host: Host, remedy: str) -> None:
-    with host.configure_overwrite(host.new):
-        if (agent := os.fork()) == 0:
-            try:
-                with replacing(host.records, WEB, host.replaces):
-                    os._exit(0)
-            finally:
-                os._exit(1)
-        assert os.waitpid(agent, 0)[1] == 0
-    with pytest.raises(OwnershipError, match="--disk xvdb"):
-        host.attach(host.new)
-    if remedy == "overwrite":
-        with host.configure_overwrite(host.new):
-            host.boot_with(host.new)
-    else:
-        ownership_overrides.accept_disk(host.guest, host.replaces)
-        host.boot_with(host.new)
-    assert "xvdb" in host.record.lineage.disks.attached
-
-
-def test_overwrite_ends_with_its_command(host: Host) -> None:
-    with host.configure_overwrite(host.new):
-        pass
-    with pytest.raises(OwnershipError, match="--disk xvdb"):
-        host.boot_with(host.new)
+def test_acceptance_ends_when_the_host_becomes_the_standby(host: Host) -> None:
+    host.run_remedies({"xvdb": host.new})
+    stand_by(host)
+    assert host.refusals({"xvdb": host.new})
 
 
 def test_volume_that_was_created_for_a_failed_change_is_a_new_disk(host: Host) -> None:

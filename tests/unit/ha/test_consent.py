@@ -1,12 +1,11 @@
-"""Consent to destroy a volume names its data, covers nothing else, is used once, and ends with its command."""
+"""Consent to destroy a volume names its data, covers nothing else, and is used once."""
 
 from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
-from itertools import product
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -19,8 +18,8 @@ from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.volume import identity
-from checkpointd.ha import consent, containment, start_gate
-from checkpointd.ha.ownership import Ownership, VolumeRecord
+from checkpointd.ha import containment, start_gate
+from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.disk import Write, replica
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.disk.store import DiskStore
@@ -28,10 +27,7 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import ArbiterKind, DiskLineage, DomainInfo, HostIdentity
 from checkpointd.util.errors import OwnershipError, SplitBrainError, StateError, VolumeError
-from tests.support.rigs.consent import overwriting
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
-
-Consent = Callable[[OwnedHost], AbstractContextManager[None]]
 
 
 @pytest.fixture
@@ -53,14 +49,8 @@ def begin_session(host: OwnedHost, generation: str = "unrelated", **others: Path
         assert check.begin(hello, "192.0.2.1", disks, {}) is None
 
 
-@contextmanager
-def discard(host: OwnedHost) -> Iterator[None]:
+def discard(host: OwnedHost) -> None:
     ownership_overrides.discard(host.guest)
-    yield
-
-
-def overwrite(host: OwnedHost) -> AbstractContextManager[None]:
-    return overwriting(host.records, WEB, ownership_overrides.consents(host.record))
 
 
 def write_unsampled_sector(path: Path) -> None:
@@ -77,64 +67,47 @@ def replace_by_copy(path: Path) -> None:
     os.replace(shutil.copy2(path, path.with_suffix(".copy")), path)
 
 
-@pytest.mark.parametrize("given", [discard, overwrite])
-def test_consent_admits_one_session(host: OwnedHost, given: Consent) -> None:
+def test_consent_admits_one_session(host: OwnedHost) -> None:
     with pytest.raises(SplitBrainError):
         begin_session(host)
-    with given(host):
-        host.image.chmod(0o640)  # not a change of content
-        begin_session(host)
-        with pytest.raises(SplitBrainError):
-            begin_session(host, "another")
+    discard(host)
+    host.image.chmod(0o640)  # not a change of content
+    begin_session(host)
+    with pytest.raises(SplitBrainError):
+        begin_session(host, "another")
 
 
-@pytest.mark.parametrize("given", [discard, overwrite])
 @pytest.mark.parametrize("change", [write_unsampled_sector, write_and_reset_time, replace_by_copy])
-def test_consent_is_void_after_a_change(host: OwnedHost, given: Consent, change: Callable[[Path], None]) -> None:
-    with given(host):
-        change(host.image)
-        with pytest.raises(SplitBrainError):
-            begin_session(host)
-    assert ownership_overrides.losses(host.guest)
-    with given(host):
+def test_consent_is_void_after_a_change(host: OwnedHost, change: Callable[[Path], None]) -> None:
+    discard(host)
+    change(host.image)
+    with pytest.raises(SplitBrainError):
         begin_session(host)
+    assert ownership_overrides.losses(host.guest)
+    discard(host)
+    begin_session(host)
 
 
-@pytest.mark.parametrize("given", [discard, overwrite])
-def test_consent_covers_no_other_volume_and_no_other_check(host: OwnedHost, given: Consent) -> None:
+def test_consent_covers_no_other_volume_and_no_other_check(host: OwnedHost) -> None:
     other = host.state_dir / "other"
     other.write_bytes(b"o" * SIZE)
-    with given(host):
-        with host.image.open("ab"), pytest.raises(VolumeError, match="is in use"):
-            begin_session(host)
-        with pytest.raises(SplitBrainError, match="/other"):
-            begin_session(host, xvdb=other)
-
-
-def test_overwrite_of_killed_command_has_no_effect_and_cannot_be_renewed(host: OwnedHost) -> None:
-    before = host.record
-    with overwrite(host):
-        pass
-    with pytest.raises(SplitBrainError):
+    discard(host)
+    with host.image.open("ab"), pytest.raises(VolumeError, match="is in use"):
         begin_session(host)
-    assert host.record == before
-    assert not consent.ConsentLease(host.records, WEB).renew(ownership_overrides.consents(before))
-
-
-def withdraw(host: OwnedHost) -> None:
-    consent.ConsentLease(host.records, WEB).end()
+    with pytest.raises(SplitBrainError, match="/other"):
+        begin_session(host, xvdb=other)
 
 
 def write(host: OwnedHost) -> None:
     write_unsampled_sector(host.image)
 
 
-@pytest.mark.parametrize(("given", "event"), [(overwrite, withdraw), (overwrite, write), (discard, write)])
 def test_consent_that_ends_while_the_volumes_are_being_opened_admits_no_session(
-    host: OwnedHost, given: Consent, event: Callable[[OwnedHost], None], monkeypatch: pytest.MonkeyPatch
+    host: OwnedHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: event(host))
-    with given(host), pytest.raises(SplitBrainError):
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: write(host))
+    discard(host)
+    with pytest.raises(SplitBrainError):
         begin_session(host)
 
 
@@ -157,70 +130,34 @@ def standby(tmp_path: Path) -> OwnedHost:
     return made
 
 
-@pytest.mark.parametrize(
-    ("given", "event"), [(overwrite, withdraw), *product([overwrite, discard], [write, replace_volume, end_term])]
-)
+@pytest.mark.parametrize("event", [write, replace_volume, end_term])
 def test_session_refused_while_the_volumes_are_being_opened_keeps_the_journal(
-    standby: OwnedHost, given: Consent, event: Callable[[OwnedHost], None], monkeypatch: pytest.MonkeyPatch
+    standby: OwnedHost, event: Callable[[OwnedHost], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = journal_of(standby.state_dir, WEB)
     before = journal.read_bytes()
     monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: event(standby))
-    with given(standby), pytest.raises((SplitBrainError, StateError, VolumeError)):
+    discard(standby)
+    with pytest.raises((SplitBrainError, StateError, VolumeError)):
         begin_session(standby)
     assert journal.read_bytes() == before
 
 
-def test_withdrawn_overwrite_leaves_the_replica_bootable(standby: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: withdraw(standby))
-    with overwrite(standby), pytest.raises(SplitBrainError):
-        begin_session(standby)
-    assert "the disks of epoch 1" in ownership_overrides.promote_disks(standby.guest, standby.state_dir).data
-    standby.boot()
-
-
-def test_withdrawn_overwrite_leaves_a_modified_replica_refused(
-    standby: OwnedHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """There are no stamps, as after a crash, so only the journal's samples show the modification."""
-    standby.image.write_bytes(b"m" * 4 * SIZE)
-    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: withdraw(standby))
-    with overwrite(standby), pytest.raises(SplitBrainError):
-        begin_session(standby, "first")
-    with pytest.raises(SplitBrainError, match="modified"):
-        begin_session(standby, "first")
-
-
-@pytest.mark.parametrize("given", [overwrite, discard])
 def test_data_written_during_the_reset_of_a_session_that_ends_needs_another_consent(
-    standby: OwnedHost, given: Consent, monkeypatch: pytest.MonkeyPatch
+    standby: OwnedHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def open_store(*arguments: Any, **options: Any) -> None:
         write(standby)
         DiskStore(*arguments, **options).close()
         raise StateError("The session has ended.")
 
-    with monkeypatch.context() as patch, given(standby):
+    discard(standby)
+    with monkeypatch.context() as patch:
         patch.setattr(replica, "DiskStore", open_store)
         with pytest.raises(StateError, match="has ended"):
             begin_session(standby, "first")
     with pytest.raises(SplitBrainError):
         begin_session(standby, "first")
-
-
-def test_overwrite_of_command_killed_while_the_volume_is_read_keeps_the_journal(
-    standby: OwnedHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def read_slowly(entry: VolumeRecord | None) -> bool:
-        monkeypatch.setattr(consent, "time", Mock())  # no further renewal
-        return is_valid(entry)
-
-    journal, is_valid = journal_of(standby.state_dir, WEB), consent.is_valid
-    before = journal.read_bytes()
-    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: monkeypatch.setattr(consent, "is_valid", read_slowly))
-    with overwrite(standby), pytest.raises(SplitBrainError):
-        begin_session(standby)
-    assert journal.read_bytes() == before
 
 
 @pytest.mark.parametrize("discarded", [False, True], ids=["blank", "discarded"])
@@ -268,14 +205,6 @@ def test_proof_for_another_volume_destroys_nothing(host: OwnedHost) -> None:
         with closing(disks), pytest.raises(VolumeError, match="not the volume that was checked"):
             disks.begin(Mock(disks={"xvda": SIZE}), 1, 1, proof)
     assert host.image.exists()
-
-
-def test_withdrawn_overwrite_leaves_the_volume_bootable(host: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = start_gate.probe_stopped(host.records, host.record)
-    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: withdraw(host))
-    with overwrite(host), pytest.raises(SplitBrainError):
-        begin_session(host)
-    assert start_gate.probe_stopped(host.records, host.record) == before
 
 
 def assign(host: OwnedHost) -> None:

@@ -165,14 +165,6 @@ def test_ledger_discard_covers_nothing_after_reinstatement() -> None:
     assert found.audit({"a": {1, 2}, "b": {1, 2}}) == {3}
 
 
-def test_ledger_reverted_change_ends_only_its_own_consent() -> None:
-    found = ledger()
-    found.discarded("a", {1, 2})
-    found.discarded("b", {1, 3}, "configure")
-    found.reverted("configure")
-    assert found.audit({"a": {1}, "b": {1}}) == {3}
-
-
 def test_ledger_consent_does_not_cover_later_writes_to_that_copy() -> None:
     found = ledger()
     found.discarded("b", {1, 3})

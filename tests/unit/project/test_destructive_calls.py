@@ -54,6 +54,7 @@ REVIEWED = {
         + 2 * " open_exclusively"
     },
     "It writes no bytes, or the word is not a command that it runs.": {
+        "cluster.local.volumes": "lvremove rm",
         "devices.block.tracking.storage_probe": "O_WRONLY pwrite",
         "hypervisor.xen.devices.attached": "qemu-img",
         "hypervisor.xen.scratch.domain": "rm",
@@ -96,7 +97,6 @@ REVIEWED = {
         "devices.net.isolated_network": "write_text",
         "devices.net.state": "replace write_bytes",
         "devices.net.tc": "O_RDWR write_text",
-        "ha.consent": "put unlink",
         "ha.fencing.shared_result": "open write_bytes",
         "ha.handovers": "put unlink",
         "ha.permits": "unlink write_text",
@@ -149,14 +149,6 @@ ORIGINS = {
     "prove_temporary": {"cluster.local.volumes"},
     "to_destroy": {"admin.ownership_overrides", "cluster.local.volumes"},
     "content_id": {"devices.block.tracking.write_evidence", "ha.consent"},
-    "GrantConsent": {"admin.cluster.overwrite", "cluster.agent.handlers"},
-    "ConsentLease": {
-        "cluster.agent.handlers",
-        "cluster.local.reconfiguration",
-        "cluster.local.resource_manager",
-        "cluster.local.volumes",
-        "secondary.guest.overwrite_check",
-    },
     "ownership_overrides.discard": {"admin.ownership_commands"},
     "ownership_overrides.consents": {"admin.ownership_commands"},
     "blank=": {"ha.containment", "ha.start_gate", "secondary.guest.overwrite_check"},
@@ -334,7 +326,6 @@ def test_installed_scripts_remove_only_links_to_units() -> None:
         "def ignored(path, proof: LossProof):\n with suppress(VolumeError): proof.require(path)\n path.unlink()",
         "ownership_overrides.discard(guest)",
         "ownership_overrides.consents(record)",
-        "ConsentLease(records, uuid).grant(volumes)",
     ],
 )
 def test_planted_call_is_found_also_in_a_reviewed_module(planted: str) -> None:

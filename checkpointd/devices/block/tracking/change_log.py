@@ -511,23 +511,6 @@ class ChangeLog:
             write_evidence.flush(volume)
             self._store(replace(_new(volume), closed=True, fingerprint=tuple(write_evidence.sample(volume, extents))))
 
-    def take(self) -> ChangeRecord | None:
-        """Remove the log, and return its content for restore(); None: it has no valid record of a clean stop."""
-        with self._locked():
-            saved = None
-            with self._ignoring_damage():
-                if (record := self.load()) and record.closed:
-                    saved = self._with_map(record).without_map()
-        self.remove()
-        return saved
-
-    def restore(self, saved: ChangeRecord | None) -> None:
-        """Replace the log by the result of take(). Any write since then counts as a modification."""
-        self.remove()
-        if saved:
-            with self._locked():
-                self._store(saved)
-
     def remove(self) -> None:
         """Remove the log, because it no longer describes the volume."""
         if self._path.exists():

@@ -45,7 +45,7 @@ from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import OptionsStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus, SyncStatus
 from checkpointd.ha import requests
 from checkpointd.ha.containment import SourceCopy
-from checkpointd.ha.ownership import Copy, Lineage, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import Copy, Lineage, Ownership
 from checkpointd.ha.schema import Change, ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
@@ -65,7 +65,6 @@ pytestmark = pytest.mark.slow
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
 CHANGED = replace(WEB, config={"memory": "larger"})
 CONFIGURE = "configure web --memory 1GiB --restart"
-FOREIGN = VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.DISCARDED)
 NO_SPACE = Problem("out-of-space", "The volume group has 0 MiB free.", "Extend it.")
 
 
@@ -78,9 +77,7 @@ class FakeAgent:
         self.record = Ownership(WEB.uuid)
         self.refusal: Problem | None = None
         self.colo_problem: Problem | None = None
-        self.prepared: list[bool] = []  # for each request, whether there was a lease
-        self.occupied: list[VolumeRecord] = []
-        self.lease: list[VolumeRecord] = []
+        self.prepared = 0  # requests
         self.events: list[StateChange] = []
         self.purged = False
         self.has_volumes = True
@@ -99,14 +96,11 @@ class FakeAgent:
             requests.SparseDisks: lambda info: {},
             requests.PrepareStandby: self.prepare_standby,
             requests.Redefine: lambda spec, edit: self.redefine(spec),
-            requests.CheckAddedDisks: lambda old, new: requests.AddedDisks({}, {}),
+            requests.CheckAddedDisks: lambda old, new: requests.AddedDisks({}, []),
             requests.CheckColo: lambda info: self.colo_problem,
             requests.CheckOptions: self.check_options,
             requests.ReadPairState: lambda uuid: pair_state(self.record),
-            requests.OccupiedVolumes: lambda **_: self.occupied,
-            requests.GrantConsent: lambda info, volumes: self.lease.extend(volumes),
-            requests.RenewConsent: lambda uuid, volumes: bool(self.lease),
-            requests.WithdrawConsent: self.withdraw_consent,
+            requests.OccupiedVolumes: lambda info, added: "",
             requests.SampleReplica: lambda uuid: {},
             requests.ReadCopy: lambda uuid, extents: SourceCopy(Lineage(()), {}),
             requests.PurgeVolumes: self.purge_volumes,
@@ -131,16 +125,12 @@ class FakeAgent:
         return Definition(CHANGED, () if lifecycle.to_boot(spec) == CHANGED else ("memory",))
 
     def prepare_standby(self, spec: object, owner: object, sparse: object) -> Problem | None:
-        self.prepared.append(bool(self.lease))
+        self.prepared += 1
         return self.refusal
 
     def check_options(self, uuid: str, options: dict[str, str]) -> None:
         if "heartbeat" in options:
             raise UsageError("--heartbeat is too long for the secondary.")
-
-    def withdraw_consent(self, uuid: str) -> bool:
-        lease, self.lease = self.lease, []
-        return bool(lease)
 
     def purge_volumes(self, uuid: str, source: SourceCopy) -> requests.PurgeResult:
         self.purged = True
@@ -319,7 +309,6 @@ def test_protect_with_bad_input_changes_nothing(cluster: FakeCluster) -> None:
     cluster.refuses("protect 1", 4, "No reachable host runs")  # a domain ID of another host
     cluster.refuses("protect web --standby delta", 2, "Its hosts are alpha, beta, gamma")
     cluster.refuses("protect web --standby alpha", 2, "runs on alpha itself")
-    cluster.refuses("protect web --overwrite", 2, "Name the host")
     assert cluster.run("protect web --interval 5")[0] == cluster.run("protect web --interval auto")[0] == 2
     cluster.beta.domains.append(WEB)
     cluster.refuses("protect web", 2, "exists on alpha")
@@ -446,22 +435,6 @@ def test_protect_after_pair_continues_terms_once_pair_is_dissolved(cluster: Fake
     cluster.alpha.record = Ownership(WEB.uuid, term=4)
     assert cluster.run("protect web --no-wait --standby beta")[0] == 0
     assert (cluster.web.record.term, cluster.web.record.cause) == (7, Cause.PROTECT)
-
-
-@pytest.mark.parametrize("failure", ["refusal", "stuck", "timeout"])
-def test_protect_that_fails_withdraws_overwrite(cluster: FakeCluster, failure: str) -> None:
-    cluster.beta.occupied = cluster.gamma.occupied = [FOREIGN]
-    cluster.beta.refusal = NO_SPACE if failure == "refusal" else None
-    cluster.problem = problems.SYNC_QUEUED if failure == "timeout" else NO_SPACE
-    code, output = cluster.run("protect web --standby beta --overwrite --no-wait --timeout 1m")
-    assert code
-    assert "Not overwritten: /dev/vg/web on beta" in output
-    assert (cluster.beta.prepared, cluster.beta.lease, cluster.gamma.lease) == ([True], [], [])
-
-
-def test_protect_with_overwrite_for_a_later_standby_is_refused(protected: FakeCluster) -> None:
-    protected.gamma.occupied = [FOREIGN]
-    protected.refuses("protect web --standby gamma --overwrite", 2, "no sync to gamma would begin")
 
 
 def test_protect_again_merges_options_and_waits_for_the_primary(protected: FakeCluster) -> None:
@@ -1108,9 +1081,9 @@ def test_dry_run_predicts_the_change_and_a_repetition_changes_nothing(cluster: F
         *("protect web --standby beta", "protect web --interval 50ms", "switchover web --to gamma"),
         *("drain alpha", "undrain alpha", "unprotect web"),
     ):
-        before = cluster.store.read(), [len(agent.prepared) for agent in cluster.agents]
+        before = cluster.store.read(), [agent.prepared for agent in cluster.agents]
         assert changed(f"{line} --dry-run"), line
-        assert (cluster.store.read(), [len(agent.prepared) for agent in cluster.agents]) == before
+        assert (cluster.store.read(), [agent.prepared for agent in cluster.agents]) == before
         assert [changed(line), changed(f"{line} --dry-run"), changed(line)] == [True, False, False], line
 
 

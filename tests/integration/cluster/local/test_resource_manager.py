@@ -15,10 +15,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.admin import ownership_overrides
 from checkpointd.cluster.local import admission
 from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
 from checkpointd.cluster.local.services import SECONDARY, stop_daemons
-from checkpointd.cluster.local.volumes import required_consent
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
     DomainState,
@@ -48,7 +48,6 @@ from tests.support.fakes.local_host import POLL
 from tests.support.harness.files import find_files
 from tests.support.harness.processes import TIMEOUT, send_signal, state_of, stop_process, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
-from tests.support.rigs.consent import overwriting
 
 pytestmark = pytest.mark.slow
 
@@ -438,10 +437,12 @@ def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, mon
     (volume,) = local.hypervisor.volume_paths(info).values()
     volume.rename(volume.with_suffix(".aside"))
     volume.write_bytes(b"x" * (1 << 20))
-    assert "--overwrite" in str(local.prepare_standby(site.spec, site.a.host))
-    with overwriting(local.records, UUID, required_consent(local.hypervisor, local.records, info, None)):
-        assert local.prepare_standby(site.spec, site.a.host) is None
-    assert "--overwrite" in str(local.prepare_standby(site.spec, site.a.host))
+    assert "checkpointd discard" in str(local.prepare_standby(site.spec, site.a.host))
+    ownership_overrides.assign(local.records, UUID, volume)
+    ownership_overrides.discard(ownership_overrides.StoredGuest(local.records, local.records.load(UUID)))
+    assert local.prepare_standby(site.spec, site.a.host) is None
+    volume.write_bytes(b"y" * (1 << 20))
+    assert "checkpointd discard" in str(local.prepare_standby(site.spec, site.a.host))
 
 
 @pytest.mark.representative

@@ -23,6 +23,7 @@ from deploy.demos.cluster_rig import wait_ready
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.rig import Daemon
 from tests.support.fakes.dom0 import SUSPEND, UUID
+from tests.support.harness import advice
 from tests.support.harness.files import find_files
 from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import clock_of, time_out_owner
@@ -124,6 +125,12 @@ def assert_resumed(host: XenHost, value: int) -> None:
     if host.kind == "virtio":
         assert host.toolstack.file(host.domid, "qemu").read_bytes() == b"QEVM booted as domain 1"
     assert host.write() == host.on_disk
+
+
+def run_remedies(hosts: Hosts, refusal: str) -> None:
+    for name, line in advice.advised(refusal):
+        host = next(each for each in hosts if each.name == name)
+        advice.execute(line.replace(f"rm {VOLUME}", f"rm {host.volume}"), host.run)  # VOLUME is valid only there
 
 
 def kill_qemu(host: XenHost) -> None:
@@ -313,12 +320,13 @@ def test_cluster_guest_is_moved_stopped_configured_and_released(cluster: Hosts) 
 # variants alternate between the kinds.
 
 
-@covers("protect --overwrite", "check --estimate", "drill", "disk resize", "unprotect --purge", kinds=["virtio"])
+@covers("protect --standby", "check --estimate", "drill", "disk resize", "unprotect --purge", kinds=["virtio"])
 def test_cluster_commands_run_on_the_other_host(cluster: Hosts) -> None:
     a, b = cluster
     assert b.json("check", "web", "--estimate")["sample"]
     b.volume.write_bytes(b"\xff" * DISK_BYTES)
-    b.run("protect", "web", "--standby", "b", "--overwrite")
+    run_remedies(cluster, b.call("protect", "web").stdout)
+    b.run("protect", "web", "--standby", "b")
     a.write()
     b.run("disk", "quiesce", "web", "--", "cmp", str(a.volume), str(b.volume))
     assert b.json("check", "web", "--estimate")["cost"]
@@ -332,7 +340,7 @@ def test_cluster_commands_run_on_the_other_host(cluster: Hosts) -> None:
     assert (b.toolstack.domains(), b.json("disk", "list")["guests"]) == ({}, [])
 
 
-@covers("stop --force", "discard", "configure --restart", "disk accept --disk", "configure --overwrite", kinds=["pvh"])
+@covers("stop --force", "discard", "configure --restart", "disk accept --disk", kinds=["pvh"])
 def test_cluster_guest_is_restored_from_a_backup_and_gets_another_disk(cluster: Hosts) -> None:
     a, b = cluster
     value, backup = a.write(), a.volume.read_bytes()
@@ -350,8 +358,8 @@ def test_cluster_guest_is_restored_from_a_backup_and_gets_another_disk(cluster: 
     b.run("configure", "web", str(b.config), "--restart")
     assert a.kernel.tables == {}
     a.volume.write_bytes(bytes(DISK_BYTES))
-    a.run("disk", "accept", "web", "--disk", "xvda", "--volume", f"xvda={VOLUME}")
-    a.run("configure", "web", str(a.config), "--restart", "--overwrite")
+    run_remedies(cluster, a.call("configure", "web", str(a.config), "--restart").stdout)
+    a.run("configure", "web", str(a.config), "--restart")
     value = a.write()
     until(lambda: b.on_disk == value, "the write on the standby")
 

@@ -8,16 +8,15 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 
 from deploy.demos.etcd import Member
 from tests.support.chaos.operators.site import SERVE_LIMIT, SETTLE, START_TIMEOUT, Site, ViolationError, wait
+from tests.support.harness import advice
 from tests.support.rigs.machines import BRIDGE, Machine, run
 from tests.support.rigs.namespace_cluster import TlsEtcd
 
 ETCD_ADDRESS = "10.77.0.100"
-RESYNC_VISIBLE = 1.0  # s from the secondary's admission of a session until its status shows that
 UNMANAGED = "the guest is not in the cluster"
 REJOIN = "join again"  # in Site.undo
 
@@ -78,37 +77,25 @@ class ClusterSite(Site):
     def protect(self, host: Machine, *options: str) -> tuple[int, str]:
         return self.call(host, "protect", self.guest.name, *self.primary_options, *options)
 
-    def protect_over(self, host: Machine) -> None:
-        """Run `protect --overwrite`, which discards the volume of the host that it names."""
-        words = self.words(host, "protect {guest} --standby {host} --overwrite --timeout {time}")
-        self.overwrite(host, (*words, *self.primary_options), host)
-
-    def configure(self, host: Machine, words: Sequence[str]) -> tuple[int, str]:
-        """Run `configure` without --overwrite. If it adds the disk, no earlier request to add it is in effect."""
-        self.audit()
-        code, text = self.call(host, *words)
-        if "disk: none ->" in text:
-            self.ledger.reverted("configure")
-        return code, text
-
-    def overwrite(self, host: Machine, words: Sequence[str], standby: Machine | None = None) -> None:
-        """Run a command with --overwrite. It discards the volumes that it lists, or that of `standby`, and only to a
-        resync that has begun before its end.
-        """
-        self.audit()
-        before = {each: self.keys(each) for each in self.machines}
-        _, text = self.call(host, *words)
-        if "Not overwritten:" in text:
-            return
-        listed = "".join(re.findall(r"To be overwritten:.*(?:\n  .*)*", text))
-        for each in self.machines:
-            is_named = each is standby or re.search(rf"{self.volume_on(each)}(?! on \w+ is not known)", listed)
-            if is_named and wait(partial(self._is_overwriting, each, before[each]), RESYNC_VISIBLE):
-                self.ambiguity = "--overwrite"
-                self.ledger.discarded(each.name, before[each], words[0])
-
-    def _is_overwriting(self, host: Machine, before: frozenset[int]) -> bool:
-        return self.replica(host).get("state") == "syncing" or self.keys(host) != before
+    def _run_remedy(self, host: Machine, line: str) -> None:
+        """Run the commands that a refusal has printed for a host, until one fails."""
+        for program, *words in advice.commands_of(line):
+            if program == "rm":
+                assert words == [self.volume_on(host)], line
+                self.audit()
+                self.ambiguity = "rm"
+                self.ledger.discarded(host.name, self.keys(host))
+                self.volume(host).unlink(missing_ok=True)
+                self.log(f"  {host.name}: rm {words[0]}")
+                continue
+            if words[0] == "discard":
+                has_failed = bool(self.discard(host))
+            elif words[:2] == ["disk", "accept"]:
+                has_failed = bool(self.accept(host, removed=True))
+            else:
+                has_failed = bool(self.call(host, *words)[0])
+            if has_failed:
+                return
 
     def renew_certificates(self, host: Machine, words: Sequence[str]) -> None:
         """Renew a copy of the bundles, because the next installation needs complete ones."""
@@ -172,9 +159,8 @@ class ClusterSite(Site):
 
     def _add_disk(self, host: Machine) -> str:
         words = self.words(host, "configure {guest} --disk {size} --restart --timeout {time}")
-        code, text = self.configure(host, words)
-        if code and "--overwrite" in text:
-            self.overwrite(host, (*words, "--overwrite"))
+        for name, line in advice.advised(self.call(host, *words)[1]):  # the next step repeats the command
+            self._run_remedy(next(each for each in self.machines if each.name == name), line)
         return "the guest runs without its disk"
 
     def _status(self) -> str:
@@ -212,5 +198,5 @@ class ClusterSite(Site):
                 self.force(keep, "failover")
         elif "`checkpointd discard" in status:
             self.discard(self.other(keep))
-        elif "--overwrite`" in status and f"{self.other(keep).name}/{self.guest.uuid}.disk" in status:
-            self.protect_over(self.other(keep))
+        elif line := dict(advice.advised(status)).get(self.other(keep).name):
+            self._run_remedy(self.other(keep), line)

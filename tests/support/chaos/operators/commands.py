@@ -140,20 +140,11 @@ _CLUSTER = (
     Command(f"stop {{guest}} {_WAIT}", weight=2),
     Command(f"stop {{guest}} --force {_WAIT}"),
     Command("protect {guest} --no-wait", run=lambda site, host, _: site.protect(host, "--no-wait")),
-    Command(
-        "protect {guest} --standby {host} --overwrite",
-        Risk.OVERRIDE,
-        applies=_has_no_guest,
-        run=lambda site, host, _: site.protect_over(host),
-    ),
     Command(f"unprotect {{guest}} {_WAIT}", Risk.CONSENT),
     Command(f"unprotect {{guest}} --purge {_WAIT}", Risk.CONSENT, weight=3),
     Command(f"configure {{guest}} --memory 3MiB --restart {_WAIT}"),
     Command(f"configure {{guest}} --disk none --restart {_WAIT}", Risk.CONSENT),
-    Command(f"configure {{guest}} --disk {{size}} --restart {_WAIT}", run=ClusterSite.configure),
-    Command(
-        f"configure {{guest}} --disk {{size}} --restart --overwrite {_WAIT}", Risk.OVERRIDE, run=ClusterSite.overwrite
-    ),
+    Command(f"configure {{guest}} --disk {{size}} --restart {_WAIT}"),
     Command(f"drain {{host}} {_WAIT}", undo="undrain {host}"),
     Command(f"drain --shutdown {_WAIT}", run=_drain_and_power_off),
     Command(f"undrain {{host}} --return-guests --wait {_WAIT}"),

@@ -21,8 +21,7 @@ class Ledger:
         self.acknowledged: set[int] = set()
         self._volumes: Volumes = {}  # at the last audit
         self._released: set[int] = set()  # on no volume, by the operator's decision
-        # By host and command: what that host's volume had when the command named it.
-        self._discarded: dict[tuple[str, str], AbstractSet[int]] = {}
+        self._discarded: dict[str, AbstractSet[int]] = {}  # by host: what its volume had when the operator gave it up
 
     def acknowledge(self, keys: Iterable[int]) -> None:
         self.acknowledged.update(keys)
@@ -33,19 +32,15 @@ class Ledger:
         """
         self._released |= keys
 
-    def discarded(self, host: str, keys: AbstractSet[int], command: str = "discard") -> None:
-        """A command with the operator's consent has discarded this host's volume, with these keys. The next resync may
+    def discarded(self, host: str, keys: AbstractSet[int]) -> None:
+        """The operator has discarded this host's volume, with these keys, or is about to remove it. The next resync may
         overwrite it.
         """
-        self._discarded[host, command] = keys
+        self._discarded[host] = keys
 
     def reinstated(self, host: str) -> None:
         """This host's volume is in use again, so an earlier consent covers no further loss."""
-        self._discarded = {consent: keys for consent, keys in self._discarded.items() if consent[0] != host}
-
-    def reverted(self, command: str) -> None:
-        """The change that this command has requested is no longer in effect, so its consent covers no further loss."""
-        self._discarded = {consent: keys for consent, keys in self._discarded.items() if consent[1] != command}
+        self._discarded.pop(host, None)
 
     def repaired(self) -> None:
         """The guest is protected again, so no earlier consent covers a further loss."""
@@ -64,8 +59,7 @@ class Ledger:
     def _excused(self, volumes: Volumes) -> set[int]:
         """Return the keys that are rightly on no volume. A discard covers a key only if no other volume had it."""
         excused = set(self._released)
-        discarded = {host for host, _ in self._discarded}
-        others = [keys for host, keys in self._volumes.items() if host not in discarded]
-        for (host, _), keys in self._discarded.items():
+        others = [keys for host, keys in self._volumes.items() if host not in self._discarded]
+        for host, keys in self._discarded.items():
             excused |= set(keys & self._volumes.get(host, set())).difference(*others)
         return excused.difference(*volumes.values())

@@ -114,7 +114,10 @@ SEQUENCES = {
         ("`start", OWNER),
         ("--purge", OWNER),
     ),
-    "failed-overwrite": (*_MOVE_WITHOUT_DISK, *(("read-only", PEER), ("`configure.*--overwrite", PEER))),
+    "fail-to-replace-disk": (
+        *_MOVE_WITHOUT_DISK,
+        *(("`disk accept.*--disk", PEER), ("`discard", OWNER), ("read-only", PEER), ("--disk SIZE --restart`", PEER)),
+    ),
     "add-disk-on-stale-host": (
         *(("`switchover", OWNER), (_OFF, PEER), ("`guest`", PEER), ("`primary`", PEER), ("`switchover", PEER)),
         *(("`primary`", OWNER), (_OFF, OWNER), (_BOOT, OWNER)),

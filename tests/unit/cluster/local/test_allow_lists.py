@@ -21,7 +21,7 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.daemon import dispatch, options
 from checkpointd.daemon.config import PER_GUEST, AgentOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.ha import requests
-from checkpointd.ha.ownership import Lineage, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.schema import Change, ClusterState, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import Capacity, DomainInfo, DomainState, HostIdentity, LocalGuest
@@ -98,7 +98,7 @@ def test_volume_outside_storage_is_refused_by_every_use(
 ) -> None:
     info = guest(tmp_path / name)
     values = {"info": info, "old": guest(), "new": info, "spec": GuestSpec(info=info), "owner": PEER}
-    values |= {"sparse": {}, "added": None, "volumes": ()}
+    values |= {"sparse": {}, "added": {}}
     kinds: set[Any] = set(handlers_of(local)) - {requests.CheckColo, requests.Redefine}  # pure; tested below
     described = [kind for kind in kinds if {"DomainInfo", "GuestSpec"} & {each.type for each in fields(kind)}]
     assert requests.PrepareStandby in described
@@ -126,13 +126,6 @@ def test_privileged_setting_is_refused_by_every_use(
 ) -> None:
     changes = json.loads(json.dumps(changes).replace("IMAGES", f"{tmp_path}/images"))
     assert_not_started(local, guest(changes=changes), monkeypatch)
-
-
-def test_consent_names_only_volumes_of_the_guest(local: LocalHost, tmp_path: Path) -> None:
-    own = tmp_path / "images/web"
-    for path, expected in ((own, '"result"'), (tmp_path / "etc/shadow", "not a volume of the guest")):
-        consent = VolumeRecord(str(path), "", VolumeContent.DISCARDED, "xvda")
-        assert expected in reply(local, requests.GrantConsent(guest(own), (consent,)))
 
 
 def test_option_of_the_host_never_reaches_a_primary(local: LocalHost, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,15 +6,16 @@ import json
 import os
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from checkpointd.admin import ownership_overrides
+from checkpointd.cli import main
 from checkpointd.cluster.local import volumes
 from checkpointd.devices.block import allocation
 from checkpointd.devices.block.capture.nbd_server import NbdServer, WriteLogClient
-from checkpointd.ha.ownership import WITH_LINEAGE, Copy, Lineage, VolumeContent
+from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Copy, Lineage, VolumeContent
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import AllowLists, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
@@ -22,7 +23,7 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import VolumeError
 from tests.support.fakes.scripts import script
-from tests.support.rigs.consent import overwriting
+from tests.support.harness import advice
 from tests.support.rigs.small_file_system import filled, small_file_system
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -34,7 +35,7 @@ class Standby:
     """A Xen host without Xen, and a guest with the disks `a` and `b`."""
 
     def __init__(self, directory: Path) -> None:
-        self.images = directory / "images"
+        self.images = directory / "guest images"
         self.images.mkdir()
         self.a, self.b = self.images / "a", self.images / "b"
         self.records = OwnershipStore(directory / "state")
@@ -49,15 +50,30 @@ class Standby:
         self.info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), config, {"a": SIZE, "b": SIZE})
         self.sparse: dict[str, int] = {}  # of the owner
 
-    def provide(self, info: DomainInfo | None = None, *, overwrite: bool = False) -> None:
+    def provide(self, info: DomainInfo | None = None) -> None:
         """Provide the volumes, and check that the secondary would write to them."""
         info = info or self.info
-        consents = volumes.required_consent(self.hypervisor, self.records, info, None) if overwrite else []
-        with (
-            overwriting(self.records, info.uuid, consents),
-            volumes.provided(self.hypervisor, self.records, info, self.sparse),
-        ):
+        with volumes.provided(self.hypervisor, self.records, info, self.sparse, "beta"):
             OverwriteCheck(self.records, self.hypervisor, info.uuid).check(info, Lineage(("g",)), None)
+
+    def refusal(self) -> str:
+        with pytest.raises(VolumeError) as raised:
+            self.provide()
+        return str(raised.value)
+
+    def occupied(self) -> str:
+        """Return what `configure` prints if it adds the disk `b`."""
+        return volumes.describe_occupied(self.hypervisor, self.records, self.info, {"b": None}, "beta")
+
+    def run_remedy(self, refusal: str) -> None:
+        ((host, line),) = advice.advised(refusal)
+        assert host == "beta"
+        with patch.object(ownership_overrides.StoredGuest, "running", return_value=None):
+            advice.execute(line, self._run)
+
+    def _run(self, *words: str) -> None:
+        state_dir = str(self.records.state_dir)
+        assert main.main([*words, "--state-dir", state_dir, "--run-dir", state_dir]) == 0
 
     def label(self, *contents: VolumeContent, copy: Copy = Copy.STALE) -> None:
         old = self.records.load(UUID).volumes
@@ -123,23 +139,50 @@ def test_sparse_volumes_need_space_for_the_data_of_all_disks_until_they_have_som
 
 
 @pytest.mark.parametrize("content", [b"x", b"\0"])
-def test_foreign_volume_is_taken_only_with_overwrite(standby: Standby, content: bytes) -> None:
-    standby.b.write_bytes(content * SIZE)
+def test_foreign_volumes_are_taken_only_after_the_printed_commands(standby: Standby, content: bytes) -> None:
+    for path in (standby.a, standby.b):
+        path.write_bytes(content * SIZE)
     before = standby.snapshot()
-    with pytest.raises(VolumeError, match="--overwrite"):
-        standby.provide()
+    refusal = standby.refusal()
     assert standby.snapshot() == before
-    standby.provide(overwrite=True)
-    with pytest.raises(VolumeError, match="--overwrite"):
-        standby.provide()
+    standby.run_remedy(refusal)
+    standby.provide()
+    assert standby.b.read_bytes() == content * SIZE, "only the sync destroys the data"
+    standby.b.write_bytes(b"n" * SIZE)
+    standby.run_remedy(standby.refusal())
+    standby.provide()
+
+
+@pytest.mark.parametrize("content", [None, *VolumeContent])
+@pytest.mark.parametrize("volume", ["recorded", "replaced", "link"])
+def test_printed_commands_free_the_path_of_an_added_disk_and_name_each_loss(
+    standby: Standby, content: VolumeContent | None, volume: str
+) -> None:
+    standby.provide()
+    standby.label(VolumeContent.REPLICA, content or VolumeContent.UNKNOWN)
+    if content is None:
+        standby.records.update(UUID, lambda record: replace(record, volumes=record.volumes[:1]))
+    if volume != "recorded":
+        standby.b.rename(standby.images / "aside")
+    if volume == "link":
+        standby.b.symlink_to("aside")
+    standby.b.write_bytes(b"x" * SIZE)
+    replica = standby.records.load(UUID).volume(str(standby.a))
+    standby.run_remedy(refusal := standby.occupied())
+    assert not standby.occupied()
+    standby.provide()
+    is_kept = standby.records.load(UUID).volume(str(standby.a)) == replica
+    assert is_kept == ("the rest of beta's copy" not in refusal) == (volume != "link" and content not in TRACKED)
 
 
 def test_replaced_volume_is_foreign(standby: Standby) -> None:
     standby.provide()
     (standby.images / "new").write_bytes(b"x" * SIZE)
     (standby.images / "new").rename(standby.a)
-    with pytest.raises(VolumeError, match="was not created for web"):
-        standby.provide()
+    refusal = standby.refusal()
+    assert "was not created for web" in refusal
+    standby.run_remedy(refusal)
+    standby.provide()
 
 
 @pytest.mark.parametrize("content", WITH_LINEAGE)
@@ -149,9 +192,7 @@ def test_unmounted_volume_is_not_created_again(standby: Standby, content: Volume
     standby.images.rename(standby.images.with_name("unmounted"))
     standby.images.mkdir()
     before = standby.snapshot()
-    for overwrite in (False, True):
-        with pytest.raises(VolumeError, match="disk assign"):
-            standby.provide(overwrite=overwrite)
+    assert "disk assign" in standby.refusal()
     assert standby.snapshot() == before
     for path in (standby.a, standby.b):
         path.write_bytes(bytes(SIZE))
@@ -159,19 +200,24 @@ def test_unmounted_volume_is_not_created_again(standby: Standby, content: Volume
     standby.provide()
 
 
-def test_overwrite_takes_no_volume_that_is_in_use_or_another_guests(standby: Standby) -> None:
-    with standby.a.open("wb"), pytest.raises(VolumeError, match="is in use"):
-        standby.provide(overwrite=True)
-    standby.provide(replace(standby.info, uuid=OTHER, name="mail"), overwrite=True)
-    with pytest.raises(VolumeError, match="belongs to the guest mail"):
-        standby.provide(overwrite=True)
+def test_removal_is_not_advised_for_a_volume_that_is_in_use_or_another_guests(standby: Standby) -> None:
+    standby.a.write_bytes(bytes(SIZE))
+    ownership_overrides.assign(standby.records, UUID, standby.a)
+    standby.b.write_bytes(b"x" * SIZE)
+    for refuse in (standby.provide, standby.occupied):
+        with standby.b.open("ab"), pytest.raises(VolumeError, match="is in use"):
+            refuse()
+    ownership_overrides.assign(standby.records, OTHER, standby.b)
+    for refuse in (standby.provide, standby.occupied):
+        with pytest.raises(VolumeError, match=f"belongs to the guest {OTHER}"):
+            refuse()
 
 
-def test_overwrite_leaves_the_guests_own_disks_to_the_generations(standby: Standby) -> None:
+def test_own_disks_of_the_guest_are_left_to_the_generations(standby: Standby) -> None:
     standby.provide()
     standby.label(VolumeContent.GUEST, VolumeContent.GUEST)
     before = standby.snapshot()
-    standby.provide(overwrite=True)
+    standby.provide()
     assert standby.snapshot() == before
 
 
@@ -183,14 +229,14 @@ def test_insufficient_space_leaves_nothing(standby: Standby) -> None:
 
 def test_later_refusal_undoes_creation_and_assignment(standby: Standby) -> None:
     before = standby.snapshot()
-    with pytest.raises(LookupError), volumes.provided(standby.hypervisor, standby.records, standby.info, {}):
+    with pytest.raises(LookupError), volumes.provided(standby.hypervisor, standby.records, standby.info, {}, "beta"):
         raise LookupError
     assert standby.snapshot() == before
 
 
 @pytest.mark.parametrize("step", ["create", "rename"])
 @pytest.mark.parametrize("call", [1, 2])
-def test_killed_agent_leaves_nothing_that_needs_overwrite(standby: Standby, step: str, call: int) -> None:
+def test_killed_agent_leaves_nothing_that_needs_an_operator(standby: Standby, step: str, call: int) -> None:
     if (child := os.fork()) == 0:
         real, calls = getattr(allocation, step), []
 
@@ -215,12 +261,14 @@ def test_path_in_dev_names_logical_volume(tmp_path: Path, monkeypatch: pytest.Mo
     script(tmp_path / "lvcreate", 'echo "  $*" >&2; exit 5')
     monkeypatch.setenv("PATH", str(tmp_path))
     assert allocation.sibling(Path(path), "x") == Path("/dev/my-vg/x")
+    assert volumes.removal_command(Path(path)) == "lvremove my-vg/web-1"
     with pytest.raises(VolumeError, match=f"failed: .* --size {SIZE}b --name web-1 my-vg"):
         allocation.create(Path(path), SIZE)
 
 
 @pytest.mark.parametrize("path", ["/dev/sdq1", "/dev/disk/by-id/x", "/dev/mapper/mpatha"])
 def test_other_device_is_not_created(path: str) -> None:
+    assert not volumes.removal_command(Path(path))
     with pytest.raises(VolumeError, match="neither a logical volume nor a file"):
         allocation.create(Path(path), SIZE)
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from checkpointd.cluster.local import reconfiguration
-from checkpointd.cluster.local.volumes import required_consent
+from checkpointd.cluster.local.volumes import describe_occupied
 from checkpointd.ha import consent, start_gate
 from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import GuestSpec
@@ -136,8 +136,8 @@ def test_volume_of_added_disk_is_occupied_unless_it_is_discarded(owner: Owner, c
     owner.parsed["disks"].append(owner.disk("xvdb", "new"))
     if content:
         owner.assign(UUID, content)
-    found = required_consent(owner.hypervisor, owner.records, owner.redefine().info, {"xvdb": None})
-    assert (str(owner.directory / "new") in [each.path for each in found]) == (content is not VolumeContent.DISCARDED)
+    found = describe_occupied(owner.hypervisor, owner.records, owner.redefine().info, {"xvdb": None}, "beta")
+    assert (str(owner.directory / "new") in found) == (content is not VolumeContent.DISCARDED)
 
 
 @pytest.mark.parametrize(
