@@ -153,17 +153,10 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     released them. Raises OwnershipError, VolumeError and StateError, and then the record is unchanged.
     """
     records, record = guest.records, guest.records.load(guest.record.uuid)
-    paths = {disk: Path(path) for disk, path in record.replicas.items()}
     otherwise = (
         f"To start the guest from whatever the volumes contain, run `checkpointd discard {guest.quoted}`, then "
         f"`checkpointd standalone {guest.quoted} --force`."
     )
-    for probe in start_gate.probe_paths(paths):
-        if start_rules.integrity_of(record, probe) is Integrity.MODIFIED:
-            raise VolumeError(
-                f"{probe.path} is not the volume that holds the replica of {guest.quoted}. Nothing was changed. Put "
-                f"the right volume back. {otherwise}"
-            )
     final = all(volume.content is VolumeContent.FINAL for volume in record.volumes if volume.content in TRACKED)
     report = OverrideReport(
         f"This host now owns {guest.quoted}. Start it here, for example with `xl create`",
@@ -172,13 +165,13 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         [peer_is_off(record.peer.host if record.peer else None)],
     )
     with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes back
-        if paths:
+        if record.replicas:
             try:
-                found = files.enter_context(recover(records.host_dir, record.uuid, paths))
+                found = files.enter_context(recover(records.host_dir, record))
             except DiskFailedError:
                 raise  # the replica may be intact
-            except DiskError as error:
-                raise DiskError(f"{error} {otherwise}") from error
+            except (DiskError, VolumeError) as error:
+                raise type(error)(f"{error} {otherwise}") from error
             merged = " with the secondary VM's later writes" if found.merged else ""
             report.data = f"the disks of epoch {found.epoch.number}{merged}, {age(found.time)}. "
             if not found.epoch.number:  # a resync to this former owner was rolled back
@@ -203,7 +196,7 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
             return current.standalone(current.override_record().term, inherit=final)
 
         permits.update(records, run_dir, record.uuid, promoted)
-    if paths and not final:
+    if record.replicas and not final:
         report.result += ". To protect it to the old host later, run `checkpointd discard` there first"
     return report
 

@@ -31,6 +31,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
 )
 from checkpointd.ha import permits, start_rules
 from checkpointd.ha.containment import VolumeProbe
+from checkpointd.ha.inspection import inspect
 from checkpointd.ha.ownership import (
     AcceptedVolume,
     Copy,
@@ -401,7 +402,7 @@ def inspected(records: OwnershipStore, record: Ownership, found: VolumeProbe) ->
     """Return the probe of a volume that is not being written, with the evidence of its acceptance or change log."""
     if accepted := record.accepted_volumes.get(found.disk):
         return replace(found, evidence=INTACT if _has_accepted_content(found, accepted) else MODIFIED)
-    return replace(found, evidence=ChangeLog(records.host_dir, record.uuid, found.disk).inspect(Path(found.path)))
+    return replace(found, evidence=inspect(records.host_dir, record, found.disk, Path(found.path)))
 
 
 def _has_accepted_content(found: VolumeProbe, accepted: AcceptedVolume) -> bool:

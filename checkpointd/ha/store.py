@@ -45,7 +45,7 @@ RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file 
 
 _SUFFIX: Final = ".json"
 # The disk files that begin with a version. The others are valid only with one of these, and may begin with guest data.
-_VERSIONED: Final = (".journal", ".sessions", ".stamps", ".changes")
+_VERSIONED: Final = (".journal", ".sessions", ".changes")
 _EMBEDDED: Final = "embedded"  # folder of the state directory, with one host's state for each namespace
 
 

@@ -1,7 +1,7 @@
 """Determines the baselines of a guest's volumes on the secondary (checkpointd/devices/block/tracking/baseline.py), and
 maintains their change logs.
 
-A consistent replica equals one sync point, and needs no change log. Its journal names the epoch by term and number;
+A consistent replica equals one sync point, and needs no bitmap. Its journal names the epoch by term and number;
 the file UUID.sessions beside it translates that into the session's identifier. Any other volume has a baseline only if
 it has a valid change log, as the old primary's has after a failover, and as a replica has during a resync.
 
@@ -38,7 +38,6 @@ from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, 
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.inheritance import Inheritance
-from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.disk.stored_state import StoredDiskState
 from checkpointd.util import atomic, codec, state_file
@@ -202,6 +201,25 @@ class Baselines:
             with suppress(OSError, ValueError):  # the evidence is then the same as after a crash
                 self._log(disk).close(path)
 
+    def close_replica(self, disk: str, volume: Path, extents: Iterable[tuple[int, int]]) -> None:
+        """Store the stamp of a replica: see ChangeLog.close_replica(). An error is only logged."""
+        try:
+            self._log(disk).close_replica(volume, extents)
+        except OSError as error:
+            log.warning(
+                "%s: Cannot start a change log for the disk %s: %s. Its volume is verified only by samples, or not at "
+                "all if the disk was removed. Check the free space of --state-dir.",
+                self._uuid,
+                disk,
+                error.strerror,
+            )
+
+    def will_replay(self, disks: Iterable[str]) -> None:
+        """Remove the change logs, whose stamps would show the replay as a modification. Raises DiskFailedError."""
+        with self._errors():
+            for disk in disks:
+                self._log(disk).remove()
+
     def store_inheritance(self, store: DiskStore) -> None:
         """Store the inherited bitmaps of synced, consistent volumes that are about to be closed. An error is only
         logged.
@@ -222,6 +240,7 @@ class Baselines:
         """Record the regions of a disk overlay, before it is merged into synced volumes that belong to the epoch
         `checkpoint` of the guest's memory. Needs no free space. Raises DiskFailedError.
         """
+        self.will_replay(store.sizes)
         with self._errors():
             old = self._stored if self.session else self._load(store)
         dirty = {disk: bytearray(old.merged(store.synced, disk, size)) for disk, size in store.sizes.items()}
@@ -292,8 +311,12 @@ class Baselines:
         return dict.fromkeys((each.identifier for each in sessions), stored.merged(journal.epoch, disk, size).count(1))
 
     def evidence(self, journal: StoredDiskState | None, disk: str, volume: Path) -> VolumeEvidence:
-        """Return the evidence for the volume of a replica whose journal is in this state; None: it is unreadable."""
-        if (journal is not None and journal.mismatch) or ReplicaStamps(self._journal).is_modified(volume):
+        """Return the evidence for inspect() of a replica whose journal is in this state; None: it is unreadable."""
+        if journal is not None and journal.mismatch:
+            return MODIFIED
+        if journal is not None and journal.state is DiskState.INCONSISTENT and journal.undo is UndoState.NONE:
+            return INTACT  # an incomplete first sync has acknowledged nothing, and never boots
+        if self._log(disk).is_modified(volume):
             return MODIFIED
         if journal is None or journal.state is DiskState.UNKNOWN:
             return NO_EVIDENCE
@@ -301,8 +324,6 @@ class Baselines:
         if journal.undo is not UndoState.NONE:  # the journal has samples of old and new data, the change log only old
             before = self._log(disk).inspect(volume)
             return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions, before.samples)
-        if journal.state is DiskState.INCONSISTENT:
-            return INTACT  # an incomplete first sync has acknowledged nothing
         try:
             merged = self._load(journal).merged(journal.epoch, disk, geometry.measure(volume).size)
         except OSError:

@@ -54,7 +54,6 @@ from checkpointd.secondary.disk.files import (
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER
-from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.disk.stored_state import StoredDiskState, scan_journal
 from checkpointd.secondary.receive.budget import Budget, Reservation
@@ -459,8 +458,6 @@ class GuestDisks:
             try:
                 self._log_mismatch(info.name, store.mismatch)
                 approve(store.mismatch is not None)
-                if not untouched:  # not earlier: after a refusal, a modified volume must still count as modified
-                    ReplicaStamps(self._journal).remove()
                 self._resize(store, info.disks)
             except BaseException:
                 self.close()
@@ -810,7 +807,10 @@ class GuestDisks:
                 store.commit(last)
             store.sync(final=True)
             if store.state is DiskState.CONSISTENT:
-                ReplicaStamps(self._journal).store(self._volumes.values())
+                for disk, volume in self.opened.items():
+                    with self.calls.timing(str(volume.path)):
+                        extents = (each[:2] for each in store.stored.samples.of(disk))
+                        self.baselines.close_replica(disk, volume.source, extents)
                 self.baselines.store_inheritance(store)
             final, self._final_pending = self._final_pending not in (None, EndReason.MOVED), None
         finally:
@@ -898,8 +898,6 @@ class GuestDisks:
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
             spill_file = undo.enter_context(closing(WriteSpillFile(self._journal, self.calls)))
             confirm({disk: volume.identify() for disk, volume in volumes.items()})
-            if untouched:  # the store may replay its journal
-                ReplicaStamps(self._journal).remove()
             store = DiskStore(
                 journal,
                 volumes,
@@ -911,6 +909,7 @@ class GuestDisks:
                 mark=mark_of(self._journal),
                 progressed=self._progressed,
                 backlog=self.backlog,
+                will_replay=self.baselines.will_replay,
             )
             undo.pop_all()
         self._volumes = volumes

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import takewhile
@@ -102,6 +102,7 @@ class DiskStore:
         clock: Callable[[], float] = time.time,
         progressed: Callable[[], object] = lambda: None,
         backlog: Backlog | None = None,
+        will_replay: Callable[[Iterable[str]], object] = lambda disks: None,
     ) -> None:
         """Open the volumes as the last process or a power failure left them, and replay the journal. If they were
         replaced since, `mismatch` is set and they need a resync. Raises StateError, and then closes no file.
@@ -111,9 +112,11 @@ class DiskStore:
         crash-consistent and the resync keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, for the
         time of each commit.
         `mark` detects a journal that was rolled back, whose replay would overwrite later writes. `progressed` is called
-        on the writing thread, after each MiB or less of data. `backlog` is kept up to date.
+        on the writing thread, after each MiB or less of data. `backlog` is kept up to date. `will_replay` is called
+        before a replay writes to the volumes.
         """
         self._clock, self._progressed, self._backlog = clock, progressed, backlog or Backlog()
+        self._will_replay = will_replay
         with errors_of(journal):
             # The last process may have been killed before a sync, and what is read here must survive a power failure.
             journal.sync()
@@ -331,8 +334,8 @@ class DiskStore:
     def sync(self, *, final: bool = False) -> EpochId:
         """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage.
 
-        Without writes, the time of the last commit is stored only every REFRESH, or if this sync is `final`.
-        Returns the last epoch that is on the volumes. Raises DiskFailedError.
+        Without writes, the time of the last commit is stored only every REFRESH. A `final` sync stores it, and leaves
+        nothing to replay. Returns the last epoch that is on the volumes. Raises DiskFailedError.
         """
         with self._files:
             if self.state is DiskState.INCONSISTENT:
@@ -346,7 +349,7 @@ class DiskStore:
             self._apply()
             with self._memory:
                 when = self.time if self._commits else self._committed_time
-            if abs(when - self.time) > (0 if final else REFRESH):
+            if final or abs(when - self.time) > REFRESH:
                 self._volumes.sample_outside(WriteSet())
                 self._write_superblock(DiskState.CONSISTENT, self.synced, when)
                 self.time = when
@@ -719,6 +722,7 @@ class DiskStore:
         elif commits:
             self._commits, self._commits_size = commits, sum(commit.batch.writes.size for commit in commits)
             self.overlay_log.begin(commits[-1].batch.number)
+            self._will_replay(self.sizes)
             self._apply()
 
     def _apply(self) -> None:

@@ -9,6 +9,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +20,6 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import (
     INTACT,
     MODIFIED,
-    NO_EVIDENCE,
     ContentReport,
     Extents,
     Integrity,
@@ -28,6 +28,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
 from checkpointd.devices.block.volume import set_label
 from checkpointd.ha import consent, containment, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
+from checkpointd.ha.inspection import inspect
 from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -136,7 +137,8 @@ class OverwriteCheck:
                 return record
 
             self._records.update(self._uuid, admitted)
-            self._detach(leaving)
+            for each in leaving:  # the session reuses the journal, which has their samples
+                disks.baselines.close_replica(each.disk, Path(each.path), each.evidence.extents)
             for volume in disks.opened.values():
                 set_label(volume.source, self._uuid)
 
@@ -195,16 +197,10 @@ class OverwriteCheck:
         host_dir, journal = self._records.host_dir, disks.journal if disks else None
         if journal is None and record.replicas:
             journal = scan_journal(journal_of(host_dir, self._uuid), record.replicas)
-        found = []
+        found, replica = [], partial(Baselines(host_dir, self._uuid).evidence, journal)
         for volume in start_gate.probe_paths(paths):
-            path, known, content = Path(volume.path), record.volume(volume.path), _content(record, volume)
-            evidence = NO_EVIDENCE
-            if content in REPLICAS:
-                evidence = Baselines(host_dir, self._uuid).evidence(journal, volume.disk, path)
-            elif content in WITH_LINEAGE:
-                evidence = ChangeLog(host_dir, self._uuid, volume.disk).inspect(path)
-            elif consent.is_valid(known):
-                evidence = INTACT
+            path, known = Path(volume.path), record.volume(volume.path)
+            evidence = INTACT if consent.is_valid(known) else inspect(host_dir, record, volume.disk, path, replica)
             assigned = self._hypervisor.creates_volumes or known is not None  # any other volume is not even read
             scan = assigned and not evidence.extents and not (disks and path in disks.paths.values())
             blank = scan and start_gate.probe(volume.disk, path, known).blank
@@ -218,22 +214,6 @@ class OverwriteCheck:
             with suppress(VolumeError, OSError):  # its storage may be gone too
                 found += self.probe(record, {disk: Path(record.replicas[disk])}, disks)
         return [each for each in found if each.evidence.integrity is Integrity.INTACT]
-
-    def _detach(self, replicas: Sequence[VolumeProbe]) -> None:
-        """Move the evidence for these closed replicas from the journal, which the session reuses, to change logs."""
-        extents = containment.extents_of(replicas)
-        for each in replicas:
-            changes = ChangeLog(self._records.host_dir, self._uuid, each.disk)
-            try:
-                changes.detach(Path(each.path), extents.get(each.disk, ()))
-            except OSError as error:
-                log.warning(
-                    "%s: Cannot start a change log for %s: %s. If its disk is added again, the volume cannot be "
-                    "verified. See `checkpointd runbook volume-unverified`.",
-                    self._uuid,
-                    each.path,
-                    error.strerror,
-                )
 
     def _require(self, record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison) -> None:
         refusal = start_rules.may_overwrite(record, volumes, comparison, created=self._hypervisor.creates_volumes)

@@ -49,7 +49,7 @@ def test_newer_file_is_refused_and_works_again_after_the_upgrade(short_tmp_path:
         guest, primary, secondary = protected(alpha, beta)
         alpha.shut_down(guest, primary)
         assert secondary.stop() == 0
-        files = {alpha: (".json", ".changes"), beta: (".json", ".journal", ".sessions", ".stamps")}
+        files = {alpha: (".json", ".changes"), beta: (".json", ".journal", ".sessions", ".changes")}
         for host, suffixes in files.items():
             for suffix in suffixes:
                 with newer(host, suffix):

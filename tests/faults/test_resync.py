@@ -20,6 +20,7 @@ from checkpointd.secondary.disk.recovery import recover
 from checkpointd.wire.frames import Header
 from tests.support.harness.processes import until
 from tests.support.oracles.resources import value_of
+from tests.support.rigs.owned_host import record_of_replica
 from tests.support.rigs.pair import DISK_KINDS, Engine, Gate, Guest, Pair, Secondary, reserved_ports
 
 pytestmark = pytest.mark.slow
@@ -166,7 +167,7 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
         return (disks and disks.state, overflowed) == (state, alert)
 
     until(lambda: reports("inconsistent", alert=overflow), "the state that the previous process has left")
-    with recover(host_dir, guest.info.uuid, {DISK: volume}) as recovered:
+    with recover(host_dir, record_of_replica(guest.info.uuid, {DISK: volume})) as recovered:
         restored = volume.read_bytes() == before
     assert recovered.consistent == restored == (not overflow)
     until(lambda: reports("in-use", alert=False), "the end of the warning")

@@ -16,7 +16,8 @@ from checkpointd.devices.block import volume as volumes
 from checkpointd.devices.block.journal_superblock import DiskState, journal_of
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import Integrity
+from checkpointd.devices.block.tracking.write_evidence import NO_EVIDENCE, Integrity, VolumeEvidence
+from checkpointd.ha.inspection import inspect
 from checkpointd.ha.ownership import TRACKED, Copy, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
@@ -44,16 +45,12 @@ def verify(records: OwnershipStore, record: Ownership, disks: Collection[str]) -
 
 
 def _fault_of(records: OwnershipStore, record: Ownership, volume: VolumeRecord) -> tuple[CopyState, Problem] | None:
-    path, changes = Path(volume.path), ChangeLog(records.host_dir, record.uuid, volume.disk)
+    host_dir, path = records.host_dir, Path(volume.path)
     try:
-        if volumes.identity(path) != volume.identity:
-            integrity = Integrity.MODIFIED
-        elif volume.content is VolumeContent.GUEST:
-            integrity = changes.inspect(path).integrity
-            if integrity is Integrity.INTACT and _has_grown(changes, path):
-                return CopyState.AHEAD, _ahead(record, f"{path} was grown")
-        else:
-            integrity = _integrity_of_replica(records, record, volume)
+        integrity = inspect(host_dir, record, volume.disk, path, partial(_of_replica, host_dir, record.uuid)).integrity
+        is_own = integrity is Integrity.INTACT and volume.content is VolumeContent.GUEST
+        if is_own and _has_grown(ChangeLog(host_dir, record.uuid, volume.disk), path):
+            return CopyState.AHEAD, _ahead(record, f"{path} was grown")
     except (OSError, ValueError, CheckpointdError):
         integrity = Integrity.UNKNOWN
     if integrity is Integrity.INTACT:
@@ -81,19 +78,14 @@ def _ahead(record: Ownership, what: str) -> Problem:
     )
 
 
-def _integrity_of_replica(records: OwnershipStore, record: Ownership, volume: VolumeRecord) -> Integrity:
+def _of_replica(host_dir: Path, uuid: str, disk: str, path: Path) -> VolumeEvidence:
     from checkpointd.secondary.disk.baselines import Baselines  # imported late, because an idle agent needs neither
     from checkpointd.secondary.disk.stored_state import scan_journal
 
-    path = Path(volume.path)
     write_evidence.sample(path, [(0, write_evidence.SAMPLE_BYTES)])  # scan_journal() skips an unreadable volume
-    journal = scan_journal(journal_of(records.host_dir, record.uuid), {volume.disk: volume.path})
-    if journal and journal.state is DiskState.INCONSISTENT:
-        return Integrity.UNKNOWN
-    # After an interrupted claim(), the change log has the stamp.
-    if ChangeLog(records.host_dir, record.uuid, volume.disk).inspect(path).integrity is Integrity.MODIFIED:
-        return Integrity.MODIFIED
-    return Baselines(records.host_dir, record.uuid).evidence(journal, volume.disk, path).integrity
+    journal = scan_journal(journal_of(host_dir, uuid), {disk: str(path)})
+    is_incomplete = journal and journal.state is DiskState.INCONSISTENT
+    return NO_EVIDENCE if is_incomplete else Baselines(host_dir, uuid).evidence(journal, disk, path)
 
 
 def claim(records: OwnershipStore, uuid: str, term: int, disks: Collection[str]) -> None:
@@ -112,8 +104,8 @@ def claim(records: OwnershipStore, uuid: str, term: int, disks: Collection[str])
 
     require_bootable(before)
     with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes
-        if replicas := {disk: Path(path) for disk, path in before.replicas.items()}:
-            files.enter_context(recover(records.host_dir, uuid, replicas))
+        if before.replicas:
+            files.enter_context(recover(records.host_dir, before))
             require_bootable(claimed)  # recover() only logs an error of a change log
         store_claim(records, before, claimed)
 

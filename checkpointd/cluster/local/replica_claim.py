@@ -6,9 +6,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from checkpointd.cluster.local.final_disks import store_claim
-from checkpointd.devices.block import volume as volumes
-from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
+from checkpointd.ha.inspection import inspect
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.util.errors import VolumeError
@@ -21,23 +20,17 @@ def claim(records: OwnershipStore, uuid: str, term: int) -> None:
     """
     before = records.load(uuid)
     claimed = before.claimed_without_memory(term, boot_id())
-    for each in before.volumes:
-        if each.path in before.replicas.values() and volumes.identity(Path(each.path)) != each.identity:
-            raise VolumeError(
-                f"{each.path} was replaced, so {before.display_name} is not booted from it. Put the original volume "
-                "back, or wait for the guest's owner."
-            )
-
     with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes
-        if replicas := {disk: Path(path) for disk, path in before.replicas.items()}:
-            recovered = files.enter_context(recover(records.host_dir, uuid, replicas))
+        if before.replicas:
+            recovered = files.enter_context(recover(records.host_dir, before))
             if not recovered.consistent:
                 raise VolumeError(
                     f"The journal of {before.display_name} has no complete epoch, so the guest is not booted here. "
                     "Wait for its owner, or see `checkpointd runbook owner-unreachable`."
                 )
-            for disk, path in replicas.items():  # recover() only logs an error of a change log
-                if ChangeLog(records.host_dir, uuid, disk).inspect(path).integrity is not Integrity.INTACT:
+            as_owner = claimed.adopted(claimed.claim_record())
+            for disk, path in before.replicas.items():  # recover() only logs an error of a change log
+                if inspect(records.host_dir, as_owner, disk, Path(path)).integrity is not Integrity.INTACT:
                     raise VolumeError(
                         f"Cannot start a change log for {path}, so {before.display_name} could not boot here. Check "
                         "the free space of --state-dir. The agent retries."

@@ -15,14 +15,15 @@ from typing import Final, NamedTuple
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.reports import DomainState, GuestReport, ReplicaState, VolumeReport
 from checkpointd.devices.block import dm, geometry, sparse
-from checkpointd.devices.block.journal_superblock import DiskState, journal_of, read_superblock
+from checkpointd.devices.block.journal_superblock import DiskState, UndoState, journal_of, read_superblock
 from checkpointd.devices.block.tracking import dm_era, era_map, write_evidence
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import ChangeLog, Changes
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.devices.block.volume import identity
-from checkpointd.ha.ownership import REPLICAS, TRACKED, Copy, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.inspection import inspect
+from checkpointd.ha.ownership import REPLICAS, TRACKED, Copy, Ownership, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import CheckpointdError
 
@@ -132,11 +133,13 @@ def _dirty_regions(host_dir: Path, record: Ownership, volume: VolumeRecord, repo
     if record.copy is Copy.UNKNOWN or record.conflict or identity(path) != volume.identity:
         return {}
     if volume.content in REPLICAS:
-        found = _of_journal(host_dir, record, volume, in_session=report.replica is not None)
-        if found is not None:
+        if (found := _of_journal(host_dir, record, volume, in_session=report.replica is not None)) is not None:
             return found
-    runs = volume.content is VolumeContent.GUEST and report.domain is not DomainState.ABSENT
-    changes = (_of_run(log, record.uuid, volume) if runs else None) or log.stored_changes(path)
+        changes = log.stored_changes(path)
+    else:
+        changes = None if report.domain is DomainState.ABSENT else _of_run(log, record.uuid, volume)
+        if changes is None and inspect(host_dir, record, volume.disk, path).integrity is Integrity.INTACT:
+            changes = log.stored_changes(path)
     if changes is None:
         return {}
     # Only an owner uses the bitmaps for its other peers.
@@ -168,13 +171,15 @@ def _of_journal(host_dir: Path, record: Ownership, volume: VolumeRecord, *, in_s
 
     file, path, baselines = journal_of(host_dir, record.uuid), Path(volume.path), Baselines(host_dir, record.uuid)
     block = read_superblock(file)
-    if block is None or block.state is not DiskState.CONSISTENT:
-        return None
     journal: StoredDiskState | None
-    if in_session:  # a scan would race with the secondary, which verifies the volumes itself
+    # A scan would race with the secondary or a learner, which verify the volumes themselves.
+    if block and (in_session or block.state is DiskState.INCONSISTENT):
         journal = StoredDiskState(block.state, block.epoch, block.time, block.undo, name=block.store)
     else:
         journal = scan_journal(file, {volume.disk: volume.path})
-    if journal is None or baselines.evidence(journal, volume.disk, path).integrity is not Integrity.INTACT:
+    found = inspect(host_dir, record, volume.disk, path, partial(baselines.evidence, journal))
+    if journal is None or found.integrity is not Integrity.INTACT:
         return {}
+    if journal.state is DiskState.INCONSISTENT or journal.undo is not UndoState.NONE:
+        return None
     return baselines.dirty_regions(journal, volume.disk, geometry.measure(path).size, in_session=in_session)

@@ -238,7 +238,7 @@ class Site:
 
     def force(self) -> bool:
         """Do what `failover --force` does to the learner's volumes. Return whether they are consistent."""
-        with recover(self.lab.secondary.records.host_dir, UUID, {each.name: each.copy for each in self.disks}) as found:
+        with recover(self.lab.secondary.records.host_dir, self.learner_record) as found:
             return found.consistent
 
 

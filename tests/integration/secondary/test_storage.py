@@ -106,8 +106,10 @@ def test_volume_changed_during_session_drops_the_replica(lab: SecondaryLab, volu
     lab.secondary.close()
     assert not lab.secondary.hypervisor.started
     with (
-        pytest.raises(StateError, match=r"missing|replaced, shrunk or modified"),
-        recover(lab.directory, INFO.uuid, {"xvda": volume}),
+        pytest.raises(VolumeError, match="is missing, or was replaced")
+        if change in ("replaced", "removed")
+        else pytest.raises(StateError, match="replaced, shrunk or modified"),
+        recover(lab.directory, lab.secondary.records.load(INFO.uuid)),
     ):
         pass
 

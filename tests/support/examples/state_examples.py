@@ -87,7 +87,6 @@ _SESSIONS = baselines._SessionsFile(
 DOCUMENTS: dict[str, tuple[type[object], object]] = {
     "changes": (change_log._RecordFile, change_log._RecordFile(_CHANGES, FILE_ID)),
     "sessions": (baselines._SessionsFile, _SESSIONS),
-    "stamps": (dict[str, Stamp], {"volume": _STAMP}),
     "event-hook": (dict[str, bytes], {"history.jsonl": b"line"}),
     "drill": (DrillResult, DrillResult(outcome=DrillOutcome.FAILED, time=1.5, duration_ns=9, problem=_PROBLEM)),
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from itertools import count
 from pathlib import Path
@@ -21,6 +21,12 @@ from tests.support.chaos.power_cuts import MemoryLog
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SIZE = 1 << 20  # bytes of the volume
+
+
+def record_of_replica(uuid: str, paths: Mapping[str, Path]) -> Ownership:
+    """Return a record that lists these volumes, by disk, as they are now."""
+    volumes = (VolumeRecord(str(path), identity(path), VolumeContent.REPLICA, disk) for disk, path in paths.items())
+    return Ownership(uuid).with_volumes(volumes)
 
 
 class OwnedHost:

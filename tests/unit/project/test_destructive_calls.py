@@ -128,7 +128,6 @@ REVIEWED = {
         "hypervisor.xen.toolstack.monitor": "open open",
         "primary.slot_table": "O_RDWR pwrite",
         "secondary.disk.baselines": "put remove",
-        "secondary.disk.stamps": "put remove",
         "secondary.drill.results": "put",
         "secondary.replica.export": "replace replacing unlink unlink",
         "util.high_water": "O_WRONLY",

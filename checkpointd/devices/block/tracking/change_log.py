@@ -186,6 +186,15 @@ class ChangeLog:
                         return write_evidence.INTACT if self._is_open(record) else self._inspect(record, volume)
         return write_evidence.NO_EVIDENCE
 
+    def is_modified(self, volume: Path) -> bool:
+        """Return whether the log is closed, and the volume has changed since. A log from a backup counts too, because
+        the journal beside it is then outdated. Raises no OSError.
+        """
+        with suppress(OSError, ValueError):
+            if (record := self.load(allow_copy=True)) and record.closed:
+                return self._inspect(record, volume).integrity is Integrity.MODIFIED
+        return False
+
     def report(
         self, volume: Path, extents: Sequence[tuple[int, int]], read: Callable[[], Sequence[int]] | None = None
     ) -> ContentReport:
@@ -468,9 +477,9 @@ class ChangeLog:
         self._update(None, lambda record: replace(record, dirty=dirty))
 
     def drop_points(self) -> None:
-        """Void the baseline before writes that mark() does not precede. If that cannot be stored, remove the log."""
+        """Void the baseline and the stamp before writes without mark(). If that cannot be stored, remove the log."""
         try:
-            self._update(None, lambda record: replace(record, points=()))
+            self._update(None, lambda record: replace(record, points=(), closed=False))
         except OSError:
             self.remove()
 
@@ -503,9 +512,9 @@ class ChangeLog:
             record = replace(_new(volume), points=points, dirty=dirty, since=points[0].session)
             self._store(replace(record, closed=closed, samples=tuple(samples), peers=tuple(peers)))
 
-    def detach(self, volume: Path, extents: Sequence[tuple[int, int]]) -> None:
-        """Start the log of a replica that leaves the journal, because its disk was removed. It has no sync point, and
-        only shows whether the volume changes. `extents`: for its fingerprint (offset and length, in bytes).
+    def close_replica(self, volume: Path, extents: Iterable[tuple[int, int]]) -> None:
+        """Start the log of a replica that the secondary no longer writes to. It has no sync point, and only shows
+        whether the volume changes. `extents`: for its fingerprint (offset and length, in bytes).
         """
         with self._locked():
             write_evidence.flush(volume)
@@ -519,7 +528,7 @@ class ChangeLog:
 
     # ------------------------------------------------------------ files
 
-    def load(self) -> ChangeRecord | None:
+    def load(self, *, allow_copy: bool = False) -> ChangeRecord | None:
         """Return the record; None: there is none. Raises ValueError if it is damaged, or is a copy."""
         try:
             with self._path.open("rb") as file:
@@ -532,7 +541,7 @@ class ChangeLog:
             raise ValueError("the record has a wrong checksum")
         stored = state_file.loads(_RecordFile, body, self._path)
         record = stored.record
-        if stored.file != this_file:
+        if stored.file != this_file and not allow_copy:
             raise ValueError("the record was copied, or restored from a backup")
         with suppress(FileNotFoundError):  # reported when the map is read
             if record.map_name and identity(self._directory / record.map_name) != record.map_id:

@@ -29,6 +29,7 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
+from tests.support.rigs.owned_host import record_of_replica
 
 UUID, THIRD = "12345678-1234-4234-8234-123456789abc", "c" * 32
 SIZE = 4 * REGION_BYTES
@@ -116,7 +117,7 @@ def test_running_guest_is_measured_again_soon_after_a_change_and_then_rarely(hos
 
 def test_owner_of_a_final_replica_reports_inherited_bitmaps(host: Host) -> None:
     assert host.disks.end(EndReason.POWEROFF)
-    with recover(host.records.host_dir, UUID, host.paths):
+    with recover(host.records.host_dir, record_of_replica(UUID, host.paths)):
         host.label(VolumeContent.GUEST, Copy.CURRENT)
     assert host.dirty() == {host.session: 0, THIRD: 2}
 

@@ -20,7 +20,7 @@ from checkpointd.secondary.disk.stored_state import scan_journal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DISKS_MAX, DomainInfo, HostIdentity
 from tests.support.fakes.proof import ANY_VOLUME
-from tests.support.rigs.owned_host import WEB, OwnedHost
+from tests.support.rigs.owned_host import WEB, OwnedHost, record_of_replica
 
 SIZE = 1 << 20
 
@@ -126,7 +126,10 @@ def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None
             store.sync()
             backups.append(journal.read_bytes())
     journal.write_bytes(backups[0])
-    with pytest.raises(DiskError, match="restored from a backup"), recover(tmp_path, WEB, {"xvda": host.image}):
+    with (
+        pytest.raises(DiskError, match="restored from a backup"),
+        recover(tmp_path, record_of_replica(WEB, {"xvda": host.image})),
+    ):
         pass
     assert b"new." in host.image.read_bytes()
 

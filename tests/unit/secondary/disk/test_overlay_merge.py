@@ -31,6 +31,7 @@ from checkpointd.util.errors import StateError
 from checkpointd.util.failpoints import InjectedFault
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
+from tests.support.rigs.owned_host import record_of_replica
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes
@@ -164,7 +165,7 @@ def test_interrupted_merge_leaves_merged_regions_dirty(host: Host, point: str, t
     if then == "restart":
         host.disks.begin(INFO, 2, 10, ANY_VOLUME)
     elif then == "recover":
-        with recover(host.directory, UUID, {"xvda": host.volume}):
+        with recover(host.directory, record_of_replica(UUID, {"xvda": host.volume})):
             pass
     lost = then != "retry" and point in ("merge-recorded", "merge-committed")
     assert host.sectors() == (ACKED, bytes(512), bytes(512) if lost else OF_VM)
@@ -295,9 +296,9 @@ def test_recovery_before_next_checkpoint_is_durable_merges_logged_writes(host: H
         host.disks.end()
     elif then == "interrupted recovery":
         failpoints.arm("disk.mid-apply=fail")
-        with pytest.raises(InjectedFault), recover(host.directory, UUID, {"xvda": host.volume}):
+        with pytest.raises(InjectedFault), recover(host.directory, record_of_replica(UUID, {"xvda": host.volume})):
             pass
-    with recover(host.directory, UUID, {"xvda": host.volume}):
+    with recover(host.directory, record_of_replica(UUID, {"xvda": host.volume})):
         assert host.sectors() == (ACKED, bytes(512), OF_VM)
     assert difference(plain, host.logged(), REGIONS) == MERGED
 

@@ -14,12 +14,12 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.devices.block.journal_superblock import AREAS, EpochId, journal_of
+from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
@@ -266,18 +266,16 @@ def test_begin_refused_by_approve_changes_no_volume_and_closes_them(host: Host) 
 
 
 def test_modified_replica_stays_modified_until_a_session_is_approved(host: Host) -> None:
-    stamps, volume = ReplicaStamps(journal_of(host.directory, UUID)), host.directory / "xvda"
+    log, volume = ChangeLog(host.directory, UUID, "xvda"), host.directory / "xvda"
     host.full_sync()
-    os.utime(volume, (0, 0))  # so that a write within one tick of the kernel's clock is later
-    stamps.store(host.disks._volumes.values())
-    host.disks.close()
-    volume.write_bytes(b"x" * SIZE)
-    assert stamps.is_modified(volume)
+    host.disks.end()
+    os.utime(volume, (0, 0))
+    assert log.is_modified(volume)
     with pytest.raises(CheckpointdError, match="refused"):
         host.disks.begin(INFO, 1, 2, ANY_VOLUME, untouched=False, approve=Mock(side_effect=CheckpointdError("refused")))
-    assert stamps.is_modified(volume), "the refused session has removed the evidence"
+    assert log.is_modified(volume), "the refused session has removed the evidence"
     host.disks.begin(INFO, 1, 2, ANY_VOLUME, untouched=False)
-    assert not stamps.is_modified(volume)
+    assert not log.is_modified(volume)
 
 
 def test_begin_with_other_volumes_syncs_to_them(host: Host) -> None:

@@ -21,6 +21,7 @@ from checkpointd.wire.frames import Kind
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disks import FakeComparison, FakeDisks
 from tests.support.fakes.proof import ANY_VOLUME
+from tests.support.rigs.owned_host import record_of_replica
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 KEY = DigestKey(bytes(32))
@@ -90,7 +91,7 @@ class Hosts:
 
     def recovered(self) -> list[bytes]:
         """Return the first byte of each changed region, as `failover --force` leaves it."""
-        with recover(self.directory, UUID, self.paths) as found:
+        with recover(self.directory, record_of_replica(UUID, self.paths)) as found:
             assert found.consistent
         volumes = [path.read_bytes() for path in self.paths.values()]
         return [volumes[disk][region * REGION_BYTES :][:1] for disk, region in CHANGED]

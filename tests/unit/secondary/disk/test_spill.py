@@ -26,6 +26,7 @@ from checkpointd.util.high_water import HighWaterMark
 from checkpointd.wire.messages import IN_MEMORY
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
+from tests.support.rigs.owned_host import record_of_replica
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 PART, AREA, SIZE = 32 << 10, 512 << 10, 3 << 20  # bytes
@@ -135,10 +136,13 @@ def test_replay_requires_an_intact_spill_file(
     replica.disks.close()
     intact = replica.spill.read_bytes()
     replica.spill.write_bytes(b"" if damage == "removed" else intact[:-PART] + bytes(512) + intact[512 - PART :])
-    with pytest.raises(DiskError, match="damaged"), recover(tmp_path, UUID, {"xvda": replica.volume}):
+    with (
+        pytest.raises(DiskError, match="damaged"),
+        recover(tmp_path, record_of_replica(UUID, {"xvda": replica.volume})),
+    ):
         pass
     replica.spill.write_bytes(intact)
-    with recover(tmp_path, UUID, {"xvda": replica.volume}) as recovered:
+    with recover(tmp_path, record_of_replica(UUID, {"xvda": replica.volume})) as recovered:
         assert recovered.epoch == (1, 2)
     assert replica.is_on_volume()
 
@@ -154,7 +158,7 @@ def test_spill_is_not_applied_again_once_a_superblock_may_have_ended_its_replay(
     with patch.object(DirectFile, "sync", side_effect=[None, None, None, SystemExit]), suppress(SystemExit):
         replica.disks.sync()
     replica.disks.close()
-    with recover(tmp_path, UUID, {"xvda": replica.volume}) as recovered:
+    with recover(tmp_path, record_of_replica(UUID, {"xvda": replica.volume})) as recovered:
         assert recovered.epoch == (1, 2)
     assert replica.is_on_volume()
 

@@ -27,6 +27,7 @@ from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
+from tests.support.rigs.owned_host import record_of_replica
 from tests.support.rigs.small_file_system import filled, small_file_system
 
 UUID = "12345678-1234-4234-8234-123456789abc"
@@ -80,7 +81,7 @@ class Secondary:
 
     def recover(self) -> Recovered:
         self.disks.close()
-        with recover(self.directory, UUID, {"xvda": self.volume}) as recovered:
+        with recover(self.directory, record_of_replica(UUID, {"xvda": self.volume})) as recovered:
             return recovered
 
     @property

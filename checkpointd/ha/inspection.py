@@ -1,0 +1,34 @@
+"""Decides whether a volume of this host still has the data that its record describes (docs/design/volumes.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDENCE, VolumeEvidence
+from checkpointd.devices.block.volume import identity
+from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Ownership
+
+
+def inspect(
+    host_dir: Path,
+    record: Ownership,
+    disk: str,
+    path: Path,
+    replica: Callable[[str, Path], VolumeEvidence] | None = None,
+) -> VolumeEvidence:
+    """Return whether `path` is the recorded volume of `disk`, and is unchanged. No guest may be writing to it. Changes
+    nothing. Raises NewerStateError, and OSError if the path exists and cannot be identified.
+
+    `replica`: Baselines.evidence() for the guest's journal, which only the secondary's modules can read. Without it, no
+    replica is intact.
+    """
+    recorded = next((each for each in record.volumes if each.disk == disk and each.content in WITH_LINEAGE), None)
+    if recorded is None or not path.exists():
+        return NO_EVIDENCE
+    if identity(path) != recorded.identity:
+        return MODIFIED
+    if recorded.content in REPLICAS:
+        return replica(disk, path) if replica else NO_EVIDENCE
+    return ChangeLog(host_dir, record.uuid, disk).inspect(path)
