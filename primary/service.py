@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.client_network import ClientNetworkMonitor, uplinked_bridges
@@ -21,6 +22,7 @@ from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.ha.handovers import HandoverFile, StoredHandover
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.position import PositionWriter, store_position
 from checkpointd.ha.schema import Host
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
@@ -55,6 +57,7 @@ from checkpointd.primary.sync_driver import SyncDriver
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, NativeError, OwnershipError, StateError
 from checkpointd.util.event_queue import EventQueue
 from checkpointd.util.fitness import OK, Condition
@@ -175,6 +178,7 @@ class PrimaryService:
         self._comparer: RegionComparer | None = None
         self._paths: VolumePathMonitor | None = None
         self._content: ContentResponder | None = None
+        self._position: PositionWriter | None = None
         disk_capture = None
         if disks:
             if not replicated:
@@ -183,8 +187,11 @@ class PrimaryService:
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
             disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
-            if not domain.output.stats().buffering:
-                disk_capture.end_sync()
+            if stored.arbiter is ArbiterKind.CLUSTER:  # the secondary of a pair boots no guest by itself
+                store = partial(store_position, record.store.host_dir, stored.uuid)
+                self._position = PositionWriter(stored.term, store, thread.submit)
+                if not domain.output.stats().buffering:
+                    self._position.unbuffered(epochs.first)
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
         self._sizing = sizing = Sizing(budget_of(options.buffer_memory, total_memory()), info.nr_pfns)
@@ -301,7 +308,7 @@ class PrimaryService:
         self._accepted = new = with_reloadable(self._accepted, configuration.options)
         self._events.put(replace(configuration, options=new))
 
-    def switchover(self) -> None:
+    def switchover(self, urgent: bool = False) -> None:
         """Start to move the guest to the secondary's host, unless that is in progress. status() shows the progress.
         Raises OwnershipError if the guest is not protected.
         """
@@ -311,7 +318,7 @@ class PrimaryService:
         if status.state != PrimaryState.PROTECTED:
             raise OwnershipError(f"Nothing was changed. {problems.not_protected(PrimaryState(status.state))}")
         self._switchover_requested = True
-        self._events.put(e.SwitchoverRequested())
+        self._events.put(e.SwitchoverRequested(urgent))
 
     def set_learner(self, host: Host | None) -> None:
         """See EngineLearner.set()."""
@@ -670,6 +677,8 @@ class PrimaryService:
         match message := received.message:
             case messages.HeartbeatAck():
                 self._checkpointer.synced(message.synced_epoch)
+                if self._position:
+                    self._position.synced(message.synced_epoch, self._clock())
             case messages.HelloAck():
                 self._buffers.limit_arena(arena_pages_within(message.epoch_limit_bytes, self._ring_bytes))
             case messages.RegionsReply() | messages.HolesReply() if self._comparer:
@@ -693,8 +702,8 @@ class PrimaryService:
     def _unplug(self, reason: Problem) -> None:
         ended = self._domain.ended() is not None
         log.log(logging.INFO if ended else logging.WARNING, "Output buffering has ended. %s", reason.message)
-        if self._disk_capture:
-            self._disk_capture.end_sync()
+        if self._position and not ended:
+            self._position.unbuffered(self._machine.epoch)
         self._unless_ended(self._domain.output.unplug)
         self._stats.unplugged()
 
@@ -794,7 +803,6 @@ class PrimaryService:
         """After the end of protection, wait until the secondary has flushed the last epochs, and record that."""
         if (disks := self._disk_capture) is None:
             return
-        disks.end_sync()
         self._scheduling.close()
         deadline = self._clock() + round(FLUSH_TIMEOUT * 1e9)
         while not disks.all_synced and self._control.connected and (left := deadline - self._clock()) > 0:

@@ -36,10 +36,10 @@ class Handover:
     respond.
     """
 
-    def __init__(self, primary: DaemonEntry) -> None:
-        """Send the request."""
+    def __init__(self, primary: DaemonEntry, *, urgent: bool = False) -> None:
+        """Send requests.Switchover."""
         self._primary = primary
-        send_command(primary, requests.Switchover())
+        send_command(primary, requests.Switchover(urgent))
 
     def status(self) -> PrimaryStatus:
         """Query the primary."""

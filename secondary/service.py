@@ -286,7 +286,7 @@ class SecondaryService:
     ) -> None:
         with self._guests.reporting(request.uuid):
             check = OverwriteCheck(self._records, self._hypervisor, request.uuid)
-            volumes = check.probe_for_boot(disks, request.unverified)
+            volumes = check.probe_for_boot(disks)
             self._events.put(VolumesProbed(peer, header, request, volumes))
 
     def _check(

@@ -248,8 +248,6 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
         permits.update(records, run_dir, record.uuid, overridden)
         if running:
             running[0].unblock_output(running[1])
-            for disk in opened:
-                ChangeLog(records.host_dir, record.uuid, disk).end_sync()
     if running:
         report.data = "that of the running guest"
         report.result = f"{guest.quoted} continues here, unprotected. Start `checkpointd primary` for it again"

@@ -13,6 +13,7 @@ from enum import StrEnum
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import Verdict
 from checkpointd.daemon.states import GuestState
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.codec import serializable
@@ -171,6 +172,8 @@ class GuestReport:
     never_ran: bool = False  # the guest has not run here since a failover or switchover made this host the owner
     by_yield: bool = False  # this host's last claim followed the yield of an unfit owner
     up_to_date: bool = False  # as in Ownership
+    position: EpochId | None = None  # of its copy, while it has no domain: see ha/position.py
+    boots_from_disks: tuple[EpochId, ...] = ()  # in the history of its copy: see ha/ownership.py
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
     volumes: Mapping[str, VolumeReport] = field(default_factory=dict)  # by disk
     domain: DomainState = DomainState.ABSENT
@@ -202,6 +205,12 @@ class GuestReport:
     def has_lost_guest(self) -> bool:
         """Whether the guest of this owner has ended with its host, so that its last writes are unverified."""
         return self.domain is DomainState.ABSENT and (not self.permitted or self.end is EndReason.HOST_LOST)
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether this host runs the guest as its owner, and can reply to its clients."""
+        is_owner = self.stored is not None and self.stored.is_owner
+        return is_owner and self.domain is DomainState.RUNNING and not self.awaits_unblocking
 
     def copy_in(self, record: TermRecord) -> CopyReport | None:
         """Return `copy` if it was verified in the term of `record`."""
@@ -259,7 +268,8 @@ class HostReport:
 
     version: str = ""  # of checkpointd
     secondary_ready: bool = False  # its secondary accepts sessions
-    powering_off: bool = False  # see daemon/poweroff.py
+    poweroff_announced: bool = False  # see daemon/poweroff.py
+    powering_off: bool = False  # likewise
     failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach an agent that replies at another one
     free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
     certificates: Mapping[str, int] = field(default_factory=dict)  # the Unix time of each one's expiry, by description
@@ -283,7 +293,8 @@ class HostReport:
         """Return whether a fault of this host keeps it from booting a stopped guest that it owns."""
         guest = self.guests.get(uuid, GuestReport())
         is_unavailable = guest.copy is not None and guest.copy.state is CopyState.UNAVAILABLE
-        return bool(self.problem or guest.obstacle or guest.restored or is_unavailable)
+        has_failed = guest.problem is not None and guest.problem.code == "start-failed"
+        return bool(self.problem or guest.obstacle or guest.restored or is_unavailable or has_failed)
 
     @property
     def can_be_standby(self) -> bool:

@@ -29,6 +29,7 @@ from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import format_share
+from checkpointd.ha.containment import is_ahead
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
@@ -174,7 +175,7 @@ class GuestSummary:
     def can_move(self) -> bool:
         """Whether a switchover may begin. One resolves a changed volume path or another fault of the owner's host."""
         if (primary := self.primary) and primary.state is PrimaryState.PROTECTED and not primary.fitness.ok:
-            return primary.standby_ready and primary.peer_fitness.ok
+            return not primary.peer_fitness.failure  # the secondary checks the rest
         if self.state is GuestState.PROTECTED or self.needs_only_spare_quorum:  # a switchover stops no etcd member
             return True
         return bool(self.detail and self.detail.code == "volume-path-changed")
@@ -470,9 +471,26 @@ class _GuestView:
         return self._pending("booting", f"Booting on {name}, because {self._owner_name} cannot.", self.record.standby)
 
     def _split_brains(self) -> Iterator[Problem]:
-        for host, report in self._reports.items():
-            if (guest := report.guests.get(self._uuid)) and guest.split_brain:
-                yield on_host(host_name(self._state, host), guest.split_brain)
+        guests = {host_name(self._state, id_): each.guests.get(self._uuid) for id_, each in self._reports.items()}
+        for host, guest in guests.items():
+            if guest and self._owner and is_ahead(guest.position, self._owner.boots_from_disks):
+                yield Problem(
+                    "split-brain",
+                    f"Split brain: {self._spec.name} was booted from a copy that had been rolled back. {host} has "
+                    "confirmed writes that the guest lacks. They are not overwritten.",
+                    "Choose the copy to keep. See `checkpointd runbook split-brain`.",
+                )
+            if guest and guest.split_brain:
+                yield on_host(host, guest.split_brain)
+        serving = {
+            name: each.stored.record for name, each in guests.items() if each and each.stored and each.is_serving
+        }
+        if len(serving) > 1 and any(record.cause is Cause.FORCED for record in serving.values()):
+            yield Problem(
+                "split-brain",
+                f"Split brain: after an override, {self._spec.name} runs on {' and on '.join(sorted(serving))}.",
+                "Choose the copy to keep now. See `checkpointd runbook split-brain`.",
+            )
 
     @property
     def _replica(self) -> ReplicaReport | None:

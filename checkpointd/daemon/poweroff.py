@@ -1,6 +1,7 @@
-"""Marks the last phase of a host's poweroff, in which the agent shuts down the guests that have not moved.
+"""Marks the two phases of a host's poweroff. Its announcement lets the other hosts detect that the entire site powers
+off. Once it has begun, the agent shuts down the guests that have not moved.
 
-The marker is in the run directory, so it needs no quorum, and ends with the host's boot.
+The markers are in the run directory, so they need no quorum, and end with the host's boot.
 """
 
 from __future__ import annotations
@@ -11,15 +12,30 @@ from typing import Final
 from checkpointd.daemon import paths
 from checkpointd.daemon.agent_wake import wake_agent
 
-_MARKER: Final = "poweroff"
+_ANNOUNCED: Final = "poweroff-announced"
+_BEGUN: Final = "poweroff"
+
+
+def announce(run_dir: Path) -> None:
+    """Create the first marker, and wake the agent. Raises StateError and OSError."""
+    _mark(run_dir, _ANNOUNCED)
 
 
 def begin(run_dir: Path) -> None:
-    """Create the marker, and wake the agent. Raises StateError and OSError."""
-    (paths.private(run_dir) / _MARKER).touch()
-    wake_agent(run_dir)
+    """Create the second marker, and wake the agent. Raises StateError and OSError."""
+    _mark(run_dir, _BEGUN)
+
+
+def is_announced(run_dir: Path) -> bool:
+    """Return whether announce() was called since the host booted."""
+    return (run_dir / _ANNOUNCED).exists()
 
 
 def has_begun(run_dir: Path) -> bool:
     """Return whether begin() was called since the host booted."""
-    return (run_dir / _MARKER).exists()
+    return (run_dir / _BEGUN).exists()
+
+
+def _mark(run_dir: Path, name: str) -> None:
+    (paths.private(run_dir) / name).touch()
+    wake_agent(run_dir)

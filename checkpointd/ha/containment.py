@@ -5,24 +5,26 @@ result is *contained* only with positive evidence for each of these:
 
     record    this host's last generation is among the source's, and each disk has the same ID there (ownership.py)
     volumes   each volume here still has what its journal or change log describes, so the record applies to it
+    position  the source was not booted from a replica that was behind this copy (position.py)
     content   the source has each sample of this host's last writes, or its guest has written to that region since.
-              If the source has crashed while this host was in sync, only a write after that explains the newest one.
-              A pair's source then boots only if it equals this copy wherever its change log cannot rule out a restore
+              If the source has crashed, no recently written block has returned to an earlier content
 
 A volume needs none of that if it is blank, or still has the data that an operator has discarded (consent.py). The
 functions that destroy a volume require the result as a LossProof, which only this module creates.
 
-The source supplies measurements, and no conclusion. Terms and epoch numbers never decide, because they repeat once a
-state directory is lost.
+The source supplies measurements, and no conclusion. Terms and epoch numbers never prove an ancestry, because they
+repeat once a state directory is lost.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking.write_evidence import (
     NO_EVIDENCE,
@@ -32,7 +34,17 @@ from checkpointd.devices.block.tracking.write_evidence import (
     Reading,
     VolumeEvidence,
 )
-from checkpointd.ha.ownership import REPLICAS, TRACKED, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, origin_of
+from checkpointd.ha.ownership import (
+    REPLICAS,
+    TRACKED,
+    WITH_LINEAGE,
+    Copy,
+    Lineage,
+    Ownership,
+    VolumeContent,
+    boots_from_disks,
+    origin_of,
+)
 from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 
 
@@ -48,7 +60,6 @@ class Reason(Enum):
     NEWER = Verdict.DIVERGED, "is newer than the primary's"
     BOTH_CHANGED = Verdict.DIVERGED, "and the primary's have both changed since they were last identical"
     WRITES_MISSING = Verdict.DIVERGED, "has writes that are missing from the primary's volume, as after a restore"
-    DIFFERS_AFTER_CRASH = Verdict.UNKNOWN, "may have writes that are missing from the volume of the crashed primary"
     NO_RECORD = Verdict.UNKNOWN, "is of unknown origin: no current ownership record describes it"
     UNRELATED = Verdict.UNKNOWN, "has no history in common with the primary's (a clone, a restore, or a forced start)"
     UNBUFFERED = Verdict.UNKNOWN, "may have confirmed writes that were not replicated: its output was not buffered"
@@ -61,10 +72,6 @@ class Reason(Enum):
 
     def __init__(self, verdict: Verdict, text: str) -> None:
         self.verdict, self.text = verdict, text
-
-
-# Writes are or may be missing from the source's volume, although its record descends from this host's.
-CONTENT_REASONS: Final = (Reason.WRITES_MISSING, Reason.DIFFERS_AFTER_CRASH)
 
 
 class Comparison(NamedTuple):
@@ -87,7 +94,6 @@ class VolumeProbe:
     identity: str  # "": it does not exist
     blank: bool = False  # it has no data to lose
     evidence: VolumeEvidence = NO_EVIDENCE
-    differs_after_crash: bool = False  # it is a replica, and does not have all of the source's UnverifiedRegions
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +175,8 @@ def _compare_volume(
         yield Reason.NO_RECORD
     elif reason := _compare_generations(record, source):
         yield reason
+    elif is_ahead(volume.evidence.position, boots_from_disks(source.generations)):
+        yield Reason.BOTH_CHANGED
     elif known.disk_id != source.disks.attached.get(volume.disk, ""):
         yield Reason.OTHER_DISK
     elif not same or volume.evidence.integrity is Integrity.MODIFIED:
@@ -179,8 +187,7 @@ def _compare_volume(
         yield Reason.WRITES_MISSING
     else:
         final = known.content is VolumeContent.FINAL and source.generations[-1] == record.generations[-1]
-        found = [*_compare_content(volume.evidence, report, final=final)]  # first: it can prove a restore
-        yield from found or [Reason.DIFFERS_AFTER_CRASH] * volume.differs_after_crash
+        yield from _compare_content(volume.evidence, report, final=final)
 
 
 def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, final: bool) -> Iterator[Reason]:
@@ -195,26 +202,31 @@ def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, 
         reading = readings[sample[:2]]
         if reading.crc is None:
             yield Reason.SOURCE_UNREADABLE
-        elif reading.crc != sample.crc and (final or _is_unwritten(reading, report, evidence.sessions)):
+        elif reading.crc != sample.crc and (final or _is_unwritten(reading, report, evidence)):
             yield Reason.WRITES_MISSING
-    peer, unwritten = report.since_crash
-    if peer not in evidence.sessions or not evidence.last_writes:
-        return
-    equal = [each for each in evidence.last_writes if readings[each[:2]].crc == each.crc]
-    # A rollback undoes the newest write first. A write in the instant of the crash has the same effect.
-    newest = next((each for each in evidence.last_writes if each.offset in unwritten), None)
-    # Without one, the guest has booted and written to all of their regions. Some sample must still have matched.
-    if not (newest in equal if newest else equal or report.crash_verified):
-        yield Reason.DIFFERS_AFTER_CRASH
+    # A crashed host may have been restored without a trace. That undoes the newest writes first. Any other content is
+    # no evidence: a write was in flight, or the guest has run since.
+    for write in evidence.recent_writes if report.crash_peer in evidence.sessions else ():
+        crc = readings[write[:2]].crc
+        if crc == write.before:
+            yield Reason.WRITES_MISSING
+        if crc == write.after:
+            return
 
 
-def _is_unwritten(reading: Reading, report: ContentReport, sessions: tuple[str, ...]) -> bool:
-    """Return whether a region is clean in a bitmap of the source that reaches back to one of this host's `sessions`.
-    One that a sync with a third host has cleared does not show what was written before.
+def _is_unwritten(reading: Reading, report: ContentReport, evidence: VolumeEvidence) -> bool:
+    """Return whether a region is clean in a bitmap of the source that reaches back to this copy. One does not if a sync
+    with a third host has cleared it, or if this copy was rolled back to before its sync point.
     """
-    if not reading.written and (report.since == "" or report.since.startswith(sessions)):
+    point, first = evidence.point, dict(report.first_epochs)
+
+    def reaches_back(since: str) -> bool:
+        is_behind = point and first.get(since) and point.last < first.get(point.session, math.inf)
+        return since.startswith(evidence.sessions) and not is_behind
+
+    if not reading.written and (report.since == "" or reaches_back(report.since)):
         return True
-    return any(since.startswith(sessions) and reading.offset in clean for since, clean in report.peers)
+    return any(reaches_back(since) and reading.offset in clean for since, clean in report.peers)
 
 
 # -------------------------------------------------------------------- generations
@@ -227,6 +239,11 @@ def ancestry(ours: tuple[str, ...], theirs: tuple[str, ...]) -> Reason | None:
     if theirs and theirs[-1] in ours:
         return Reason.NEWER
     return Reason.BOTH_CHANGED if set(ours) & set(theirs) else Reason.UNRELATED
+
+
+def is_ahead(position: EpochId | None, boots: Iterable[EpochId]) -> bool:
+    """Return whether a copy at `position` has confirmed writes that one of these boots_from_disks() has lacked."""
+    return position is not None and any(each.term == position.term and each < position for each in boots)
 
 
 def compare_memory(ours: Lineage, source: Lineage) -> Reason | None:

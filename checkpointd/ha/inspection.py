@@ -9,6 +9,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDENCE, VolumeEvidence
 from checkpointd.devices.block.volume import identity
 from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Ownership
+from checkpointd.ha.position import load_position
 
 
 def inspect(
@@ -31,4 +32,4 @@ def inspect(
         return MODIFIED
     if recorded.content in REPLICAS:
         return replica(disk, path) if replica else NO_EVIDENCE
-    return ChangeLog(host_dir, record.uuid, disk).inspect(path)
+    return ChangeLog(host_dir, record.uuid, disk).inspect(path)._replace(position=load_position(host_dir, record))

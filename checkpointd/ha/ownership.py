@@ -27,6 +27,7 @@ No generation begins while a cluster's guest is stopped. So two copies with the 
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from collections.abc import Iterable, Mapping
@@ -34,6 +35,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.write_evidence import ContentId
 from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
@@ -45,6 +47,7 @@ from checkpointd.util.problem import Problem
 # Added to the term when an operator overrides the peer. The peer may take term n + 1 by a failover, so this is 2.
 OVERRIDE_TERM_STEP: Final = 2
 _OVERRIDE: Final = "forced-"  # the prefix of a generation that was begun without the other host's consent
+_BOOT_FROM_DISKS: Final = re.compile(r".*@(?P<term>\d+)\.(?P<epoch>\d+)", re.ASCII)  # see boots_from_disks()
 _NO_GENERATION: Final = "unknown"  # of a removed disk of which no volume is known to be the newest
 
 
@@ -55,6 +58,12 @@ def origin_of(generations: tuple[str, ...]) -> str | None:
     """
     overrides = (each for each in reversed(generations) if each.startswith(_OVERRIDE))
     return next(overrides, generations[0] if generations else None)
+
+
+def boots_from_disks(generations: tuple[str, ...]) -> tuple[EpochId, ...]:
+    """Return the epoch that a standby's disks had reached, for each generation that it has begun without the memory."""
+    matches = filter(None, map(_BOOT_FROM_DISKS.fullmatch, generations))
+    return tuple(EpochId(int(each["term"]), int(each["epoch"])) for each in matches)
 
 
 class Copy(StrEnum):
@@ -207,6 +216,7 @@ class Ownership:
     # On the standby of a cluster: the disks here have every confirmed write, and the owner confirms no other in this
     # term. So the guest may boot from them (secondary/machine/up_to_date.py).
     up_to_date: bool = False
+    up_to_date_epoch: int = 0  # before whose ack that was last set
     replicated: bool = False  # the peer may have such a replica, or have started the guest from it
     next_epoch: int = 1  # the first epoch number that is not reserved
     promoted: bool = False  # this host became the owner in this term, by a failover
@@ -513,13 +523,22 @@ class Ownership:
         )
         return replace(self.outdated().in_term(term), standby=self.host, failover=failover, intent=term + 1)
 
-    def claimed_without_memory(self, term: int, boot_id: str = "") -> Ownership:
-        """Like claimed(), for a standby that has only the guest's disks. Raises OwnershipError unless they are
-        up to date, and no session uses them.
+    def claimed_without_memory(
+        self, term: int, last: EpochId | None = None, boot_id: str = "", *, required: int = 0
+    ) -> Ownership:
+        """Like claimed(), for a standby that has only the guest's disks. `last`: the last epoch in their journal.
+        `required`: the owner's position (position.py), if it is known. Raises OwnershipError unless the disks are up
+        to date, and no session uses them.
         """
         if not self.up_to_date or self.has_replica:
             raise self._not_in_role("up-to-date standby", term)
-        record = self.claimed(term, 0, boot_id)
+        epoch = max(last.number if last and last.term == term else 0, self.up_to_date_epoch)
+        if epoch < required:
+            raise OwnershipError(
+                f"The disks of {self.display_name} are at epoch {epoch} here, and its owner has confirmed epoch "
+                f"{required}. This host was probably rolled back, so the guest is left to its owner."
+            )
+        record = self.claimed(term, epoch, boot_id)
         assert record.failover is not None, "a claim has one"
         return replace(record, failover=replace(record.failover, phase=FailoverPhase.CANCELLED), last_yield=None)
 
@@ -633,7 +652,8 @@ class Ownership:
             generations=self.generations,
         )
         # Unless the copy is complete, the old host's is not its ancestor.
-        new = self._next_generation(inherit=claim.complete, override=record.cause is Cause.FORCED)
+        suffix = f"@{self.term}.{claim.epoch}" if self.is_promotion_cancelled else ""
+        new = self._next_generation(inherit=claim.complete, override=record.cause is Cause.FORCED, suffix=suffix)
         volumes = self._relabel(REPLICAS, VolumeContent.GUEST, new.generations[-1])
         return replace(new, promoted=True, failover=failover, has_replica=False, domain="", volumes=volumes)
 
@@ -716,7 +736,8 @@ class Ownership:
             if each.identity == identity and each.disk and (each.content in TRACKED or each.disk not in removed):
                 removed[each.disk] = _NO_GENERATION
         rest = tuple(each for each in self.volumes if each.identity != identity)
-        return replace(self, volumes=rest, removed_disks=removed, up_to_date=self.up_to_date and rest == self.volumes)
+        was_used = any(each.identity == identity and each.content in TRACKED for each in self.volumes)
+        return replace(self, volumes=rest, removed_disks=removed, up_to_date=self.up_to_date and not was_used)
 
     def unassigned(self, volume: VolumeRecord) -> Ownership:
         """Like without_volume(), for a volume that keeps its data. A current copy continues with its other disks. Any
@@ -773,8 +794,8 @@ class Ownership:
         left = (each.disk for each in self.volumes if each.disk_id and each.content not in TRACKED)
         return replace(self, removed_disks={**dict.fromkeys(left, _NO_GENERATION), **known})
 
-    def _next_generation(self, *, inherit: bool, override: bool = False) -> Ownership:
-        new = (_OVERRIDE if override else "") + secrets.token_hex(8)
+    def _next_generation(self, *, inherit: bool, override: bool = False, suffix: str = "") -> Ownership:
+        new = (_OVERRIDE if override else "") + secrets.token_hex(8) + suffix
         generations = (*(self.generations if inherit else ()), new)
         if len(generations) > GENERATIONS_MAX:
             dropped = 1 if generations[0] == origin_of(generations) else 0

@@ -60,6 +60,7 @@ class Standalone(Request[int]):
 class Switchover(Request[None]):
     """Begin to move the guest to the secondary's host."""
 
+    urgent: bool = False  # this host is shutting down, so even a slow secondary takes the guest
     outlasts_caller = True
 
 

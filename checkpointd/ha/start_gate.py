@@ -26,7 +26,6 @@ from checkpointd.devices.block.tracking.write_evidence import (
     Extents,
     Integrity,
     Reading,
-    UnverifiedRegions,
     has_content,
 )
 from checkpointd.ha import permits, start_rules
@@ -293,7 +292,6 @@ def _query_link(
                 adopted_term=record.term,
                 content={} if paths else None,
                 disks=record.lineage.disks,
-                unverified={} if domain else _read_unverified(records, record, paths),
             )
             reply = connection.request(request, StartReply, REPLY_TIMEOUT)
             for _ in range(CONTENT_ROUNDS):
@@ -305,13 +303,6 @@ def _query_link(
         return _unreachable(f"The query to {peer.host} has failed ({error}).")
     finally:
         context.destroy()  # term() would wait forever for a socket that SIGINT has left open
-
-
-def _read_unverified(records: OwnershipStore, record: Ownership, paths: Mapping[str, Path]) -> UnverifiedRegions:
-    if record.arbiter is ArbiterKind.CLUSTER:
-        return {}  # it boots a crashed owner only if the standby cannot take over
-    found = {disk: ChangeLog(records.host_dir, record.uuid, disk).unverified_regions(paths[disk]) for disk in paths}
-    return {disk: regions for disk, regions in found.items() if regions != ()}
 
 
 def read_content(

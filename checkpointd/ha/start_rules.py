@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from checkpointd.devices.block.tracking.write_evidence import Integrity
-from checkpointd.ha.containment import CONTENT_REASONS, Comparison, Reason, Verdict, VolumeProbe
+from checkpointd.ha.containment import Comparison, Reason, Verdict, VolumeProbe
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
@@ -117,7 +117,9 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
         )
     if refusal := _volume_refusal(record, start):
         return refusal
-    if peer is None or (peer.code in INCONCLUSIVE and not record.replicated):
+    # A cluster's standby can also boot the guest from the disks that the last domain has left.
+    may_take_over = record.replicated or (in_cluster and record.standby is not None)
+    if peer is None or (peer.code in INCONCLUSIVE and not may_take_over):
         return None
     if peer.code == RefusalCode.SPLIT_BRAIN and record.is_accepted:
         return None  # the acceptance has made the copies unrelated
@@ -284,7 +286,7 @@ def objection(
     elif in_cluster:
         return Problem(RefusalCode.PEER_UNREACHABLE, "The standby has no current record of the guest.")
     # In a cluster, etcd is the evidence that no other host has run the guest. It has none about the owner's volumes.
-    if disks.reason is None or (in_cluster and disks.reason not in (*CONTENT_REASONS, Reason.NOT_COMPARED)):
+    if disks.reason is None or (in_cluster and disks.reason not in (Reason.WRITES_MISSING, Reason.NOT_COMPARED)):
         return None
     text = f"The secondary's copy ({disks.path}) {disks.reason.text}."
     force = f"If the disks here are the current ones, run `checkpointd standalone {guest} --force`."
@@ -295,15 +297,11 @@ def objection(
             hint = f"Start the guest on the peer, or run `checkpointd discard {guest}` there to drop the newer data."
             return Problem(RefusalCode.STALE, "The peer has newer disks.", hint)
         case Reason.WRITES_MISSING:
-            hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` to use this one."
-            return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
-        case Reason.DIFFERS_AFTER_CRASH:
-            keep = f"`checkpointd disk accept {guest}`" if in_cluster else f"`checkpointd standalone {guest} --force`"
             hint = (
-                f"To boot from the replica, run `checkpointd failover {guest} --force` on its host. If the volume here "
-                f"was not restored, you can instead run {keep}."
+                f"Put the right volume back, or run `checkpointd failover {guest} --force` on the peer to boot from "
+                f"its copy. To use the volume here, run `checkpointd disk accept {guest}`."
             )
-            return Problem(RefusalCode.VOLUME_UNVERIFIED, f"{text} A restore cannot be ruled out.", hint)
+            return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
         case Reason.UNRELATED if record.is_owner and 0 < term < record.term:
             # This host has taken the guest over. `disk accept` on the peer would waive SPLIT_BRAIN.
             return replace(split_brain(record.display_name, disks.reason, disks.path), code=RefusalCode.STALE)

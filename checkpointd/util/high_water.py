@@ -12,25 +12,32 @@ from checkpointd.util.fs import open_fd
 
 
 class HighWaterMark(NamedTuple):
-    """A lower bound of a state file's sequence number. It is written after that file is durable, and is not synced: a
-    mark that is too low or damaged never invalidates the file.
+    """A lower bound of a state file's sequence number. It is written after that file is durable, and need not be
+    synced: a mark that is too low or damaged never invalidates the file.
     """
 
     path: Path
 
     def read(self, name: str) -> int:
         """Return the mark of the sequence with this name; 0: there is none."""
-        try:
-            line = self.path.read_bytes().partition(b"\n")[0] + b"\n"
-            number = int(line.partition(b" ")[0])
-        except (OSError, ValueError):
-            return 0
-        return number if line == _line(name, number) else 0
+        stored, number = self.last()
+        return number if stored == name else 0
 
-    def write(self, name: str, number: int) -> None:
+    def last(self) -> tuple[str, int]:
+        """Return the name and the number of the last write(); ("", 0): there was none, or it is damaged."""
+        with suppress(OSError, ValueError):
+            line = self.path.read_bytes().partition(b"\n")[0] + b"\n"
+            number, _, name = line.rpartition(b" ")[0].decode().partition(" ")
+            if line == _line(name, int(number)):
+                return name, int(number)
+        return "", 0
+
+    def write(self, name: str, number: int, *, durable: bool = False) -> None:
         """Replace the mark in place, so that its file can also serve as a lock. Ignores I/O errors."""
         with suppress(OSError), open_fd(self.path, os.O_WRONLY | os.O_CREAT) as fd:
             os.write(fd, _line(name, number))
+            if durable:
+                os.fdatasync(fd)
 
 
 def _line(name: str, number: int) -> bytes:

@@ -17,8 +17,8 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 from checkpointd.devices.block import regions
 from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
-from checkpointd.devices.block.tracking.peer_bitmaps import PEERS_MAX
-from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, UNVERIFIED_MAX, ContentReport, Reading
+from checkpointd.devices.block.tracking.peer_bitmaps import PEERS_MAX, SESSIONS_MAX
+from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, ContentReport, Reading
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, Verdict
 from checkpointd.util.codec import (
@@ -160,19 +160,16 @@ _Extents: TypeAlias = Annotated[
 _Readings: TypeAlias = Annotated[tuple[tuple[_Offset, _Length, _U32 | None, bool], ...], Length(0, EXTENTS_MAX)]
 _Offsets: TypeAlias = Annotated[tuple[_Offset, ...], Length(0, EXTENTS_MAX)]
 _CleanOffsets: TypeAlias = Annotated[tuple[tuple[_SessionId, _Offsets], ...], Length(0, PEERS_MAX)]
+_BitmapEpochs: TypeAlias = Annotated[tuple[tuple[_ShortText, Count], ...], Length(0, (PEERS_MAX + 2) * SESSIONS_MAX)]
 _ContentReport: TypeAlias = Annotated[
     ContentReport,
     EncodedAs(
-        tuple[_Readings, _ShortText, _CleanOffsets, tuple[_ShortText, _Offsets], bool],
+        tuple[_Readings, _ShortText, _CleanOffsets, _BitmapEpochs, _ShortText],
         tuple,
         lambda it: ContentReport(tuple(map(Reading._make, it[0])), *it[1:]),
     ),
 ]
 _Content: TypeAlias = Annotated[Mapping[Identifier, _ContentReport], Length(0, DISKS_MAX)]
-_RegionChecksum: TypeAlias = tuple[_Offset, Annotated[int, Range(1, baseline.REGION_BYTES)], _U32]
-_Unverified: TypeAlias = Annotated[
-    Mapping[Identifier, Annotated[tuple[_RegionChecksum, ...], Length(0, UNVERIFIED_MAX)] | None], Length(0, DISKS_MAX)
-]
 _Ranges: TypeAlias = Annotated[
     tuple[tuple[_U32, _U32], ...], Length(0, RANGES_MAX), Require(_ascend_with_gaps, "is not ascending with gaps")
 ]
@@ -423,7 +420,6 @@ class StartRequest:
     # What the sender has read at StartReply.extents; empty in the first request. None: the guest has no disks.
     content: _Content | None = None
     disks: DiskLineage = field(default_factory=DiskLineage)  # as in Hello
-    unverified: _Unverified = field(default_factory=dict)  # see UnverifiedRegions
 
 
 # -------------------------------------------------------------------- from the secondary

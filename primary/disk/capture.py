@@ -244,8 +244,6 @@ class DiskCapture:
         """Free the records of the acked part in `arena`."""
         part, self._parts[arena] = self._parts[arena], _NO_PART
         self._write_log.reclaim(part.mark)
-        if part.epoch is not None:
-            self._tracking.set_in_sync(in_sync=True)
         # Inconsistent volumes are synced before this ack. If the secondary stopped before its next HEARTBEAT_ACK, the
         # next session would otherwise repeat the entire sync.
         if part.epoch == self._first_epoch and not self._consistent and self._durable is None:
@@ -270,10 +268,6 @@ class DiskCapture:
     def all_synced(self) -> bool:
         """Whether each captured epoch that has changed a disk is durable on the secondary."""
         return not self._unsynced
-
-    def end_sync(self) -> None:
-        """Store that output leaves without an ack, so that confirmed writes may be missing on the secondary."""
-        self._tracking.set_in_sync(in_sync=False)
 
     def narrow_change_logs(self) -> None:
         """Clear the regions in the change logs that the write log shows as durable on the secondary."""

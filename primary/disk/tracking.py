@@ -52,7 +52,6 @@ class ChangeTracking:
         self._run = run
         self._period = max((tracker.period for tracker in trackers.values()), default=0.0)
         self._recent = {disk: RecentWrites() for disk in trackers}
-        self._in_sync: bool | None = None  # as last stored; None: an earlier engine may have stored either
         self._error = ""  # the last error that was logged, so that it is not repeated every round
         self.begin("", {})
 
@@ -70,12 +69,6 @@ class ChangeTracking:
         self._awaited = 0  # the epoch of step 3; 0: not known yet
         if session and self._trackers:
             self._submit(lambda disk, tracker: tracker.log.follow(tracker.era_file, session, remote.get(disk)))
-
-    def set_in_sync(self, *, in_sync: bool) -> None:
-        """Store in the background whether the secondary has all writes but those whose output is still buffered."""
-        if in_sync != self._in_sync and self._trackers:
-            self._in_sync = in_sync
-            self._submit(lambda _, tracker: tracker.log.set_in_sync(tracker.era_file, in_sync=in_sync))
 
     def dirty(self, disk: int) -> bytes | None:
         """Return the bitmap of the regions in which the secondary's volume can differ from a disk; None: unknown. Call

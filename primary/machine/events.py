@@ -320,6 +320,8 @@ class StopRequested:
 class SwitchoverRequested:
     """The operator or the agent moves the guest to the secondary's host."""
 
+    urgent: bool = False  # this host is shutting down, so even a slow secondary takes the guest
+
 
 @dataclass(frozen=True, slots=True)
 class SwitchoverAnswered:

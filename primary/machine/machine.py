@@ -364,8 +364,8 @@ class PrimaryMachine:
             case e.StopRequested(resize):
                 self._resize |= resize
                 self._stop(problems.STOP_REQUESTED, ExitStatus(0, problems.STOPPED))
-            case e.SwitchoverRequested():
-                self._switchover.request(self.state, self._now)
+            case e.SwitchoverRequested(urgent):
+                self._switchover.request(self.state, self._now, urgent=urgent)
             case e.SwitchoverAnswered(problem):
                 self._switchover.answered(problem, self.policy.ack_timeout_ns, self._now)
             case e.HandoverStored(epoch):

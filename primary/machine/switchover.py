@@ -61,6 +61,7 @@ class Switchover:
         self._step: SwitchoverStep | None = None  # None: none is pending, and the fields below have no meaning
         self._deadline = 0  # of the step
         self._fault: Fault | None = None  # the cause of a yield; None: an operator or the agent has requested it
+        self._is_urgent = False  # as in SwitchoverRequested
         self._last_checkpoint = True  # False: the secondary continues from what it has acked, as in a failover
         self._sent_ns = 0  # when the request was last sent
         self._stopped_ns = 0  # from SENDING on: when the guest was stopped
@@ -91,12 +92,12 @@ class Switchover:
         """See ColoUseChanged."""
         self._colo_in_use = in_use
 
-    def request(self, state: PrimaryState, now: int) -> None:
+    def request(self, state: PrimaryState, now: int, *, urgent: bool) -> None:
         """Start a switchover for an operator or the agent, unless one is pending."""
         if self.is_pending:
             return
         if state is PrimaryState.PROTECTED:
-            self._start(None, now)
+            self._start(None, now, urgent=urgent)
         else:
             self.report_failure(problems.not_protected(state), now)
 
@@ -131,7 +132,8 @@ class Switchover:
         """Take the secondary's reply. `timeout_ns`: for the next step."""
         if self._step is not SwitchoverStep.PREPARING:
             return
-        if problem is not None:
+        must_move = self._is_urgent or self._yields.cannot_serve
+        if problem is not None and not (must_move and problem.code == "standby-behind"):
             self.cancel(problems.peer_not_ready(problem), now)
         else:
             self._step, self._deadline = SwitchoverStep.CAPTURING, now + timeout_ns
@@ -171,8 +173,8 @@ class Switchover:
         self.problem = problems.switchover_failed(cause)
         self._emit(e.SwitchoverFailed(self.problem))
 
-    def _start(self, fault: Fault | None, now: int) -> None:
-        self._step, self._deadline = SwitchoverStep.PREPARING, now + READY_TIMEOUT_NS
+    def _start(self, fault: Fault | None, now: int, *, urgent: bool = False) -> None:
+        self._step, self._deadline, self._is_urgent = SwitchoverStep.PREPARING, now + READY_TIMEOUT_NS, urgent
         self.problem, self._fault, self._last_checkpoint = None, fault, fault is None
         self._send_request(now)
 

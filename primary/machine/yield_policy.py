@@ -60,6 +60,11 @@ class YieldPolicy:
         return self.damage is not None or self._resync_fault is not None or self._own_storage_failed
 
     @property
+    def cannot_serve(self) -> bool:
+        """Whether the guest serves no client here, so that even a slow standby or a repeated move is an improvement."""
+        return self.storage_failed or self.device_model_lost or self.own.client_network.failed
+
+    @property
     def replica_is_better(self) -> bool:
         """Whether a replica, if one exists, must be kept at the cost of blocked output."""
         return (self.storage_failed or self.device_model_lost) and self._replica_is_sound
@@ -152,7 +157,7 @@ class YieldPolicy:
             return problems.YIELD_UNSAFE
         if not has_replica:
             return problems.YIELD_WITHOUT_REPLICA
-        if not self.peer.ok:
+        if self.peer.failure or not (self.peer.ok or self.cannot_serve):
             return problems.yield_to_unfit_standby(self.peer.failure)
         if self._is_held_down(fault, now):
             return problems.yield_held_down(self._policy.hold_down_ns)
@@ -166,10 +171,10 @@ class YieldPolicy:
         return problems.YIELD_UNCONFIRMED if confirmed_ns is None or now < confirmed_ns else None
 
     def _is_held_down(self, fault: Fault, now: int) -> bool:
-        """Failed storage endangers data, and a lost device model the guest's memory. So only an earlier yield for the
-        same resource delays their yields.
+        """A stall may be due to the guest's own load, and then recurs on the next host. Its clients wait, so only an
+        earlier yield for the same resource delays its yield.
         """
-        last, is_urgent = self._last, fault.resource in (Resource.STORAGE, Resource.DEVICE_MODEL)
-        if last is None or (is_urgent and last.resource is not fault.resource):
+        last, is_stall = self._last, fault.resource is not Resource.STATE_DIRECTORY
+        if last is None or self.cannot_serve or (is_stall and last.resource is not fault.resource):
             return False
         return now < last.at_ns + self._policy.hold_down_ns

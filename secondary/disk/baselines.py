@@ -39,7 +39,7 @@ from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.inheritance import Inheritance
 from checkpointd.secondary.disk.store import DiskStore
-from checkpointd.secondary.disk.stored_state import StoredDiskState
+from checkpointd.secondary.disk.stored_state import StoredDiskState, recent_writes
 from checkpointd.util import atomic, codec, state_file
 
 log = logging.getLogger(__name__)
@@ -321,16 +321,19 @@ class Baselines:
         if journal is None or journal.state is DiskState.UNKNOWN:
             return NO_EVIDENCE
         ours = (peer_of(journal.name),)
-        if journal.undo is not UndoState.NONE:  # the journal has samples of old and new data, the change log only old
-            before = self._log(disk).inspect(volume)
-            return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions, before.samples)
         try:
-            merged = self._load(journal).merged(journal.epoch, disk, geometry.measure(volume).size)
+            stored = self._load(journal)
+            point = sync_point(stored.sessions, journal.epoch)
+            if journal.undo is not UndoState.NONE:  # the journal samples old and new data, the change log only old
+                before = self._log(disk).inspect(volume)
+                return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions, point=point)
+            merged = stored.merged(journal.epoch, disk, geometry.measure(volume).size)
+            writes = recent_writes(journal, disk, volume)
         except OSError:
             return NO_EVIDENCE
         # The secondary VM's writes may differ from the primary VM's, even if their output was the same.
         samples = clean_samples(journal.samples.of(disk), merged)
-        return VolumeEvidence(Integrity.INTACT, samples, ours, (journal.with_overlay or journal.samples).of(disk))
+        return VolumeEvidence(Integrity.INTACT, samples, ours, clean_samples(writes, merged), point)
 
     def _log(self, disk: str) -> ChangeLog:
         return ChangeLog(self._state_dir, self._uuid, disk)

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import File
 
 SAMPLES_MAX: Final = 96  # of all disks together; they fit the superblock, which has 4 KiB
+BEFORE_IMAGES_MAX: Final = 32  # likewise
 SAMPLES_PER_DISK: Final = 24  # at most; each is read at every check of the volumes
 SAMPLES_PER_BATCH: Final = 2  # of a disk, that may displace others; few, so that the next batch seldom overwrites all
 HEAD_BYTES: Final = 1 << 20  # partition tables and file systems have data there, and reading it takes 10 ms
@@ -141,6 +142,18 @@ class VolumeFingerprint:
             found[disk] = _with_newest(kept, [*islice(_written(_candidates(writes, disk)), count)], limit)
         return VolumeFingerprint(found)
 
+    def replaced_by(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
+        """For a fingerprint of *before-images*: add samples of the content that `writes` are about to replace. A
+        volume that has one of them again was rolled back.
+        """
+        found, limit = dict(self._disks), _samples_per_disk(len(self._disks), BEFORE_IMAGES_MAX)
+        for disk in found.keys() & volumes.keys() if limit >= SAMPLES_PER_BATCH else ():
+            written = islice(_written(_candidates(writes, disk)), SAMPLES_PER_BATCH)
+            replaced = ((each, read_extent(volumes[disk], each.offset, each.length)) for each in written)
+            newest = [each._replace(crc=crc32(old)) for each, old in replaced if old and crc32(old) != each.crc]
+            found[disk] = _with_newest([each for each in found[disk] if each not in newest], newest, limit)
+        return VolumeFingerprint(found)
+
     def completed(self, volumes: Mapping[str, File]) -> VolumeFingerprint:
         """Return these samples, plus samples from the head of each disk that has none."""
         return VolumeFingerprint(
@@ -171,16 +184,16 @@ class VolumeFingerprint:
         """Return the samples of a disk, newest first."""
         return tuple(self._disks.get(disk, ()))
 
-    def pack(self) -> bytes:
-        """Return an equal share of up to PACKED bytes for each disk, in the order of their names."""
-        share = _samples_per_disk(len(self._disks)) * _SAMPLE.size
+    def pack(self, total: int = SAMPLES_MAX) -> bytes:
+        """Return an equal share of up to `total` samples for each disk, in the order of their names."""
+        share = _samples_per_disk(len(self._disks), total) * _SAMPLE.size
         return b"".join(b"".join(map(_pack, samples)).ljust(share, b"\0") for _, samples in sorted(self._disks.items()))
 
     @classmethod
     def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeFingerprint:
         """The inverse of pack(). `disks` names all disks of the guest."""
         found, names = {}, sorted(disks)
-        share = _samples_per_disk(len(names)) * _SAMPLE.size
+        share = len(packed) // max(len(names), 1)
         for place, disk in enumerate(names):
             entries = _SAMPLE.iter_unpack(packed[place * share : (place + 1) * share])
             found[disk] = [ExtentSample(at - at % SECTOR, at % SECTOR * SECTOR, crc) for at, crc in entries if at]
@@ -191,8 +204,8 @@ def _pack(sample: ExtentSample) -> bytes:
     return _SAMPLE.pack(sample.offset + sample.length // SECTOR, sample.crc)
 
 
-def _samples_per_disk(disks: int) -> int:
-    return min(SAMPLES_PER_DISK, SAMPLES_MAX // max(disks, 1))
+def _samples_per_disk(disks: int, total: int = SAMPLES_MAX) -> int:
+    return min(SAMPLES_PER_DISK, total // max(disks, 1))
 
 
 def _with_newest(kept: list[ExtentSample], newest: Sequence[ExtentSample], limit: int) -> list[ExtentSample]:
@@ -301,9 +314,13 @@ def _matches(volume: File, sample: ExtentSample) -> bool:
     """Return whether a volume matches a sample. A read error counts as a match, because a failing disk may be the only
     remaining copy of the guest.
     """
-    skip = sample.offset % volume.sector
-    try:
-        content = volume.read(sample.offset - skip, -(-(skip + sample.length) // volume.sector) * volume.sector)
-    except OSError:
-        return True
-    return crc32(content[skip : skip + sample.length]) == sample.crc
+    content = read_extent(volume, sample.offset, sample.length)
+    return content is None or crc32(content) == sample.crc
+
+
+def read_extent(volume: File, offset: int, length: int) -> bytes | None:
+    """Read an extent that need not be aligned to the volume's sectors; None: it is unreadable. The unit is bytes."""
+    skip = offset % volume.sector
+    with suppress(OSError):
+        return volume.read(offset - skip, -(-(skip + length) // volume.sector) * volume.sector)[skip : skip + length]
+    return None

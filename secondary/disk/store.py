@@ -32,7 +32,7 @@ from checkpointd.devices.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.backlog import Backlog, cost_of
 from checkpointd.secondary.disk.batch import NO_EPOCH, Batch, batch_bytes, batch_capacity
 from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, TooLargeError, errors_of
-from checkpointd.secondary.disk.fingerprint import AppliedRanges, VolumeFingerprint
+from checkpointd.secondary.disk.fingerprint import BEFORE_IMAGES_MAX, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER, Resync
@@ -41,6 +41,7 @@ from checkpointd.secondary.disk.spill import Spill, SpillLog
 from checkpointd.secondary.disk.stored_state import (
     JOURNAL_DAMAGED,
     StoredDiskState,
+    before_images_of,
     check_sizes,
     find_mismatch,
     invalidated,
@@ -233,9 +234,8 @@ class DiskStore:
     @property
     def stored(self) -> StoredDiskState:
         """What stored_state() would return without the pending writes."""
-        return StoredDiskState(
-            self.state, self.synced, self.time, self.undo, self.mismatch, self._volumes.samples, name=self.name
-        )
+        samples, before = self._volumes.samples, self._volumes.before_images
+        return StoredDiskState(self.state, self.synced, self.time, self.undo, self.mismatch, samples, self.name, before)
 
     @property
     def fill(self) -> float:
@@ -495,7 +495,8 @@ class DiskStore:
             if sizes == self.sizes:
                 return
             self._volumes.sizes = dict(sizes)
-            self._volumes.samples, self._volumes.applied = self._volumes.samples.within(sizes), AppliedRanges()
+            self._volumes.samples = self._volumes.samples.within(sizes)
+            self._volumes.reset_history()
             if self.state is DiskState.CONSISTENT:
                 self._volumes.complete_samples()
                 self._write_superblock(DiskState.CONSISTENT, self.synced)
@@ -620,7 +621,7 @@ class DiskStore:
         def write_superblock() -> None:
             self._write_superblock(DiskState.INCONSISTENT, self.synced)
 
-        self._volumes.applied = AppliedRanges()
+        self._volumes.reset_history()
         self._resync = Resync(self._volumes, self._undo_log, undo, self._memory, write_superblock)
         return self._resync
 
@@ -674,6 +675,7 @@ class DiskStore:
                 version=self.overlay_log.version,
                 replay=replay or self._journal.head,
                 last_batch=self.overlay_log.version if replay else 0,
+                before_images=self._volumes.before_images.pack(BEFORE_IMAGES_MAX),
             )
             if self._resync:
                 superblock = self._resync.describe(superblock)
@@ -702,7 +704,7 @@ class DiskStore:
             self._create_resync(UndoState.ACTIVE if booted else UndoState.NONE).begin(None)
             return
         self._free_undo_log(superblock)
-        self._volumes.samples = samples_of(superblock)
+        self._volumes.samples, self._volumes.before_images = samples_of(superblock), before_images_of(superblock)
         with errors_of(self._spill_log.file or self._journal.file):
             commits = [
                 _Commit(batch, spill, 0, position)
@@ -732,6 +734,7 @@ class DiskStore:
         if commits:
             volumes = self._volumes
             volumes.sample_outside(replayed := WriteSet.merged(_covering(commits)))
+            volumes.before_images = volumes.before_images.replaced_by(replayed, volumes.files)
             self._write_superblock(DiskState.CONSISTENT, self.synced)
             self._is_applying = True
             self._backlog.start()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
 from functools import reduce
 from pathlib import Path
@@ -10,18 +10,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoState, mark_of
+from checkpointd.devices.block.tracking.write_evidence import RecentWrite
 from checkpointd.devices.block.write_set import WriteSet, apply_extents
-from checkpointd.secondary.disk.files import DirectFile, OverlayFile
-from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
+from checkpointd.secondary.disk.files import DirectFile
+from checkpointd.secondary.disk.fingerprint import VolumeFingerprint, read_extent
 from checkpointd.secondary.disk.journal import Journal
-from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.util.errors import StateError
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.disk.batch import Batch
-    from checkpointd.secondary.disk.files import File, LogFile
+    from checkpointd.secondary.disk.files import File
 
 
 JOURNAL_DAMAGED: Final = Problem(
@@ -39,14 +38,13 @@ class StoredDiskState(NamedTuple):
     mismatch: Problem | None = None  # see DiskStore.mismatch
     samples: VolumeFingerprint = VolumeFingerprint({})
     name: str = ""  # see DiskStore.name
-    with_overlay: VolumeFingerprint | None = None  # `samples` after the writes of the overlay log; None: it has none
+    before_images: VolumeFingerprint = VolumeFingerprint({})  # see VolumeFingerprint.replaced_by()
+    unapplied: WriteSet = WriteSet()  # the journal's writes, which may be missing from the volumes
 
 
-def stored_state(
-    file: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None, overlay_file: LogFile | None = None
-) -> StoredDiskState | None:
-    """Inspect a journal, its overlay log and the given volumes without writing. None: they never were a replica. Raises
-    StateError and OSError.
+def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None) -> StoredDiskState | None:
+    """Inspect a journal and the given volumes without writing. None: they never were a replica. Raises StateError and
+    OSError.
     """
     journal = Journal(file, mark)
     if (superblock := journal.superblock) is None:
@@ -58,12 +56,8 @@ def stored_state(
     newest = batches[-1] if batches else superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
     samples = reduce(VolumeFingerprint.after, (batch.writes for batch in batches), samples_of(superblock))
-    with_overlay = None
-    for record in _overlay_records(overlay_file, superblock, batches):
-        with_overlay = (with_overlay or samples).after(record)
-    return StoredDiskState(
-        state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store, with_overlay=with_overlay
-    )
+    before = before_images_of(superblock).replaced_by(writes, volumes)
+    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, superblock.store, before, writes)
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
@@ -77,40 +71,26 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
             for disk, volume in paths.items():
                 with suppress(OSError):  # the next session reports it
                     volumes[disk] = files.enter_context(closing(DirectFile(Path(volume), read_only=True)))
-            return stored_state(journal, volumes, mark_of(path), _open_overlay_log(path, files))
+            return stored_state(journal, volumes, mark_of(path))
     except (OSError, StateError):
         return None
 
 
-def replica_has(path: Path, disk: str, volume: Path, checksums: Iterable[tuple[int, int, int]]) -> bool:
-    """Return whether a replica has these checksums (see ExtentSample) once the journal at `path` and its overlay log
-    are applied to the volume. False if that is not known. Takes no lock, so no session may add writes meanwhile.
-    """
-    with suppress(OSError, StateError), ExitStack() as files:
-        journal = Journal(files.enter_context(closing(DirectFile(path, read_only=True))), mark_of(path))
-        if (superblock := journal.superblock) is None:
-            return False
-        batches = [batch for _, batch in journal.read_batches()]  # before the volume, which a replay may be writing
-        if journal.is_damaged or any(batch.spilled.size for batch in batches):
-            return False
-        logged = _overlay_records(_open_overlay_log(path, files), superblock, batches)
-        writes = WriteSet.merged([*(batch.writes for batch in batches), *logged])
-        file = files.enter_context(closing(DirectFile(volume, read_only=True)))
-        return all(
-            crc32(apply_extents(bytearray(file.read(at, length)), at, writes.within(disk, at, at + length))) == crc
-            for at, length, crc in checksums
-        )
-    return False
+def recent_writes(journal: StoredDiskState, disk: str, volume: Path) -> tuple[RecentWrite, ...]:
+    """Return the extents of a replica whose before-images are known, and differ from its content. Raises OSError."""
+    found = []
+    with closing(DirectFile(volume, read_only=True)) as file:
+        for offset, length, before in journal.before_images.of(disk):
+            if (content := read_extent(file, offset, length)) is not None:
+                unapplied = journal.unapplied.within(disk, offset, offset + length)
+                after = crc32(apply_extents(bytearray(content), offset, unapplied))
+                found.append(RecentWrite(offset, length, before, after))
+    return tuple(each for each in found if each.before != each.after)
 
 
-def _open_overlay_log(journal: Path, files: ExitStack) -> LogFile | None:
-    exists = journal.with_suffix(f".{OverlayFile.kind}").exists()  # opening would create it
-    return files.enter_context(closing(OverlayFile(journal, read_only=True))) if exists else None
-
-
-def _overlay_records(file: LogFile | None, superblock: Superblock, batches: Sequence[Batch]) -> Iterator[WriteSet]:
-    version = batches[-1].number if batches else superblock.version
-    return OverlayLog(file, superblock.store, version).each_record(superblock.disks)
+def before_images_of(superblock: Superblock) -> VolumeFingerprint:
+    """Return VolumeFingerprint.replaced_by() of the writes up to the superblock's sync."""
+    return VolumeFingerprint.unpack(superblock.before_images, superblock.disks)
 
 
 def samples_of(superblock: Superblock) -> VolumeFingerprint:

@@ -27,6 +27,7 @@ class ReplicaVolumes:
         self.files = files
         self.sizes: Mapping[str, int] = {disk: file.size for disk, file in files.items()}  # a file may be larger
         self.samples = VolumeFingerprint(dict.fromkeys(files, ()))  # which the volumes have on stable storage
+        self.before_images = self.samples  # see VolumeFingerprint.replaced_by()
         self.snapshot: DiskSnapshot | None = None  # the last one that was taken
         self._wrote = wrote
         self.applied = AppliedRanges()  # of the batches since the volumes became consistent
@@ -34,6 +35,10 @@ class ReplicaVolumes:
     def sample_outside(self, replayed: WriteSet) -> None:
         """Update `samples` for a superblock after which a replay repeats these writes, and no earlier ones."""
         self.samples = self.samples.outside(replayed, self.files).including(self.applied.outside(replayed), self.files)
+
+    def reset_history(self) -> None:
+        """Drop what is known of earlier writes, because the volumes get other sizes or a resync."""
+        self.applied, self.before_images = AppliedRanges(), VolumeFingerprint(dict.fromkeys(self.files, ()))
 
     def write(self, writes: WriteSet) -> None:
         """Write to the volumes, sync them, and update `samples`. Raises DiskFailedError."""

@@ -567,7 +567,7 @@ class GuestDriver:
                 self._on_reply_ready(event)
             case SwitchoverChecked(problem):
                 self._tick_fitness()
-                result = ev.SwitchoverRequested(problem or self._agent_problem() or self._worker.disks.backlog.problem)
+                result = ev.SwitchoverRequested(problem or self._agent_problem(), self._worker.disks.backlog.problem)
             case FenceChecked() | HostChecked():
                 self._on_checked(event)
             case ReplicaChecked(damage):

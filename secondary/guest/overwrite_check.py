@@ -17,14 +17,7 @@ from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import (
-    INTACT,
-    MODIFIED,
-    ContentReport,
-    Extents,
-    Integrity,
-    UnverifiedRegions,
-)
+from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, ContentReport, Extents, Integrity
 from checkpointd.devices.block.volume import set_label
 from checkpointd.ha import consent, containment, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
@@ -33,7 +26,7 @@ from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Copy, Lineage, Owne
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.stored_state import replica_has, scan_journal
+from checkpointd.secondary.disk.stored_state import scan_journal
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 from checkpointd.wire.messages import Hello
@@ -62,14 +55,12 @@ class OverwriteCheck:
         self._records.check_versions(self._uuid)
         record = self._records.load(self._uuid)
         volumes = self.probe(record, self._hypervisor.volume_paths(info), disks)
-        unsampled = [replace(each, evidence=each.evidence._replace(samples=(), last_writes=())) for each in volumes]
+        unsampled = [replace(each, evidence=each.evidence._replace(samples=(), recent_writes=())) for each in volumes]
         self._require(record, unsampled, containment.compare(record, unsampled, source, {}))
         _require_unused(volumes, disks)
 
-    def probe_for_boot(self, disks: GuestDisks | None, unverified: UnverifiedRegions) -> list[VolumeProbe]:
-        """Return the volumes of this host's copy, which a boot on the other host must contain. `unverified`: of that
-        host's volumes.
-        """
+    def probe_for_boot(self, disks: GuestDisks | None) -> list[VolumeProbe]:
+        """Return the volumes of this host's copy, which a boot on the other host must contain."""
         try:
             self._records.check_versions(self._uuid)
             record = self._records.load(self._uuid)
@@ -84,20 +75,8 @@ class OverwriteCheck:
             found = self.probe(record, paths, disks)
         except (VolumeError, OSError):
             return [VolumeProbe(each.disk, each.path, each.identity) for each in listed if not consent.is_valid(each)]
-        return [
-            replace(
-                each,
-                blank=each.blank and each.identity != "",  # an inactive or unmounted volume still has its data
-                differs_after_crash=_content(record, each) in REPLICAS and self._differs(each, unverified),
-            )
-            for each in found
-        ]
-
-    def _differs(self, replica: VolumeProbe, unverified: UnverifiedRegions) -> bool:
-        if replica.disk not in unverified:
-            return False
-        journal, regions = journal_of(self._records.host_dir, self._uuid), unverified[replica.disk]
-        return regions is None or not replica_has(journal, replica.disk, Path(replica.path), regions)
+        # An inactive or unmounted volume still has its data.
+        return [replace(each, blank=each.blank and each.identity != "") for each in found]
 
     def begin(
         self, hello: Hello, address: str, disks: GuestDisks, content: Mapping[str, ContentReport]
@@ -173,7 +152,7 @@ class OverwriteCheck:
             )
         except SplitBrainError:
             self._record_volumes(volumes)
-            if comparison.reason in containment.CONTENT_REASONS and before.not_contained_in not in source.generations:
+            if comparison.reason is Reason.WRITES_MISSING and before.not_contained_in not in source.generations:
                 self._records.update(self._uuid, lambda old: replace(old, not_contained_in=source.generations[-1]))
             raise
         return None

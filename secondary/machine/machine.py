@@ -142,9 +142,10 @@ class SecondaryMachine(MachineState):
         self._execute(self.arbiter.advance(self.report))
         if self.state is SecondaryState.CLAIMING and self.settled:
             self._store_claim()
-        if self.session.replica_epoch is None and any(isinstance(step, ev.Reply) for step in self._out):
+        is_current = self.session.replica_epoch is not None or self.session.has_last_writes
+        if not is_current and any(isinstance(step, ev.Reply) for step in self._out):
             self.up_to_date.clear()  # many of these replies let the owner release its output
-        if self.writing is None and (write := self.up_to_date.next_write(self.term)):
+        if self.writing is None and (write := self.up_to_date.next_write(self.term, self.session.replica_epoch or 0)):
             self._write(write)
         if self.muted:
             self.up_to_date.discard_replies()
@@ -203,8 +204,8 @@ class SecondaryMachine(MachineState):
                 self._emit(ev.SuspendSession(), ev.Alarm(problems.session_suspended(error)))
             case ev.InvalidateReceived() | ev.EndReceived():
                 self._on_session_end(event)
-            case ev.SwitchoverRequested(problem):
-                self._on_switchover_requested(problem)
+            case ev.SwitchoverRequested():
+                self._on_switchover_requested(event)
             case ev.HandoverReceived():
                 self._on_handover(event)
             case ev.DisksFlushed():
@@ -340,7 +341,7 @@ class SecondaryMachine(MachineState):
         self._report(a.SessionStarted())
         session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
         session.handover = None  # the new engine repeats it, unless it was lost with the run directory
-        session.unsent_ack, session.lossless = None, hello.lossless
+        session.unsent_ack, session.lossless, session.has_last_writes = None, hello.lossless, False
         self.up_to_date.discard_replies()
         if not hello.lossless:
             self.up_to_date.clear()
@@ -449,16 +450,19 @@ class SecondaryMachine(MachineState):
 
     # ------------------------------------------------------------ invalidation
 
-    def _invalidate(self, reason: Problem, *, retain: bool = False, ended: EndReason | None = None) -> None:
-        """Drop the replica, so that it is never promoted. For the options, see ev.DropReplica."""
+    def _invalidate(
+        self, reason: Problem, *, retain: bool = False, ended: EndReason | None = None, has_last_writes: bool = False
+    ) -> None:
+        """Drop the replica, so that it is never promoted. For the options, see ev.DropReplica and SessionState."""
         self._report(a.ReplicaDropped())
         self.override = None
         self._suspend_epochs()
         self.pending.clear()
         self.session.abandoned.clear()
         self.session.clear_replica()
-        self.up_to_date.clear()
-        self.session.disks_unflushed = ended is not None
+        if not has_last_writes:
+            self.up_to_date.clear()
+        self.session.has_last_writes, self.session.disks_unflushed = has_last_writes, ended is not None
         self.deferred = []
         self._enter(SecondaryState.INVALIDATED, reason)
         self._emit(ev.DropReplica(retain, ended))
@@ -517,7 +521,7 @@ class SecondaryMachine(MachineState):
             self._on_message(event.session)
             return
         if isinstance(event, ev.InvalidateReceived):
-            guest_continues, ended = True, None
+            guest_continues, ended, has_last_writes = True, None, False
             reason = problems.protection_stopped(event.reason)
         elif event.reason is EndReason.HOST_LOST or (
             event.reason is EndReason.DESTROYED and self.arbiter.may_have_stopped_guest()
@@ -527,13 +531,15 @@ class SecondaryMachine(MachineState):
         else:
             guest_continues = event.reason is EndReason.REBOOT
             reason, ended = problems.guest_ended(event.reason), event.reason if event.disks else None
+            has_last_writes = (event.disks or not self.record.replicas) and event.reason is not EndReason.MOVED
         if guest_continues and self.held and self.state is SecondaryState.PEER_LOST:
             self._defer(event)
             return
         if self.state is not SecondaryState.INVALIDATED:
             if guest_continues and self.arbiter.may_yet_stop_guest(self.report):
                 return  # the primary repeats its request
-            self._invalidate(reason, retain=isinstance(event, ev.InvalidateReceived), ended=ended)
+            retain = isinstance(event, ev.InvalidateReceived)
+            self._invalidate(reason, retain=retain, ended=ended, has_last_writes=has_last_writes)
         self._emit(ev.FlushDisks(event.session) if self.session.disks_unflushed else ev.SendInvalidated())
 
     def _on_disks_flushed(self, event: ev.DisksFlushed) -> None:
@@ -666,10 +672,12 @@ class SecondaryMachine(MachineState):
             self.peer.engine_reported_lost = True
             self._emit(ev.Alarm(reason))
 
-    def _on_switchover_requested(self, problem: Problem | None) -> None:
+    def _on_switchover_requested(self, event: ev.SwitchoverRequested) -> None:
+        """The backlog comes last, because the primary ignores it if the guest has to move."""
+        problem = event.problem
         if self.state is not SecondaryState.STANDBY or not self.accepts_epochs:
             problem = problem or self.reason or failover_problems.HANDOVER_WITHOUT_REPLICA
-        self._emit(ev.SendSwitchoverReply(problem or self.fitness.failure))
+        self._emit(ev.SendSwitchoverReply(problem or self.fitness.failure or event.backlog))
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
         """Record that the old guest is paused, for which the arbiter orders the claim. After a yield it has run beyond

@@ -68,6 +68,8 @@ class SessionState:
     _: KW_ONLY
     awaits_journal: bool = False  # EpochDurable has not arrived for `unsent_ack`
     lossless: bool = False  # as in the session's HELLO
+    # The guest's domain has ended, and all of its writes have arrived. The disks stay up to date until its next boot.
+    has_last_writes: bool = False
     # The guest has shut down cleanly, and its last writes may not be on the volumes yet. INVALIDATED waits for them.
     disks_unflushed: bool = False
     # COLO. These apply to the secondary VM whose base is `committed`, and end with the next ack or with the replica.

@@ -1,7 +1,8 @@
 """Keeps Ownership.up_to_date true to the session. Pure. Compare DRBD's user guide, "Dealing with outdated data".
 
 The flag lets a cluster boot the guest from this host's disks. So it is stored after the first epoch is durable, and
-before its ack. It is cleared before any reply leaves that could let the owner release output without an ack.
+before its ack. It is cleared before any reply leaves that could let the owner release output without an ack, and
+before the guest boots again. So it outlasts a shutdown whose last writes have arrived.
 """
 
 from __future__ import annotations
@@ -44,11 +45,11 @@ class UpToDateFlag:
         if self.may_be_set:
             self._flag = _Flag.CLEARING
 
-    def next_write(self, term: int) -> SetUpToDate | None:
-        """Return the write that is due, if no other is in progress."""
+    def next_write(self, term: int, epoch: int) -> SetUpToDate | None:
+        """Return the write that is due, if no other is in progress. `epoch`: that of the replica."""
         if self.retry_ns is not None or self._flag in (_Flag.CLEAR, _Flag.SET):
             return None
-        return SetUpToDate(term, self._flag is _Flag.SETTING)
+        return SetUpToDate(term, True, epoch) if self._flag is _Flag.SETTING else SetUpToDate(term, False)
 
     def stored(self, write: SetUpToDate) -> None:
         if write.value and self._flag is _Flag.SETTING:

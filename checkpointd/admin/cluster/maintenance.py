@@ -8,7 +8,7 @@ limit, because the host may run on a battery.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -22,12 +22,14 @@ from checkpointd.cluster.summary import GuestSummary
 from checkpointd.daemon import poweroff, systemd
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha.schema import Drain, Host
+from checkpointd.ha.term import HostId
 from checkpointd.util.errors import ClusterError, ProtectionLostError
 
 # s without progress, after which a shutdown takes its guests down. It allows for the reboot of their standby, or of
 # an etcd member.
 STALL_LIMIT: Final = 600.0
-# s for the two phases of a poweroff. Their sum is below TimeoutStopSec of checkpointd.service.
+# s for the three phases of a poweroff. Their sum is below TimeoutStopSec of checkpointd.service.
+SITE_LIMIT: Final = 15.0  # for the other hosts on a UPS to power off too; the default HOSTSYNC of NUT's upsmon
 MOVE_LIMIT: Final = 60.0  # a guest waits up to 20 s for its turn, and its switchover takes seconds
 GUEST_SHUTDOWN_LIMIT: Final = 180.0  # a guest's systemd allows each of its services 90 s
 
@@ -131,25 +133,33 @@ class Maintenance(Operations):
 
     def drain_for_poweroff(self, run_dir: Path) -> None:
         """Announce this host's poweroff, and wait up to MOVE_LIMIT while its guests can move. Then have the agent shut
-        down the others, which boot again with this host. Raises ClusterError after GUEST_SHUTDOWN_LIMIT.
+        down the others, which boot again with either of their hosts. Raises ClusterError after GUEST_SHUTDOWN_LIMIT.
+
+        A drain leaves each guest with a single current copy for a while. So none begins if no host stays up.
         """
-        end, survey = time.monotonic() + MOVE_LIMIT, self._client.survey()
+        survey = self._client.survey()
         if (host := survey.state.hosts.get(self._client.host)) is None:
             return
         owned = _owned(survey, host)
         self._output.plan(f"drain {host.name}, and shut down the guests that cannot move")
-        self._announce_reboot(survey)
-        while _can_drain_now(survey, host) and time.monotonic() < end:
+        poweroff.announce(run_dir)
+        end = time.monotonic() + SITE_LIMIT
+        while _can_leave(survey, host) and time.monotonic() < end:
             self._deadline.sleep(self.interval, f"{host.name} is not empty yet.")
             survey = self._client.survey()
+        end = time.monotonic() + MOVE_LIMIT
+        while _can_leave(survey, host) and _has_quorum(survey) and time.monotonic() < end:
             self._announce_reboot(survey)
+            self._deadline.sleep(self.interval, f"{host.name} is not empty yet.")
+            survey = self._client.survey()
             self._report_moves(survey, host, owned)
 
+        ending = {id_ for id_, report in survey.reports.items() if report.poweroff_announced}
         poweroff.begin(run_dir)
         self._output.changed = True
         end = time.monotonic() + GUEST_SHUTDOWN_LIMIT
         # Only this host is queried: without quorum, each survey takes seconds.
-        while (report := self._client.query([host])[0].get(host.id)) is None or not _is_idle(report):
+        while (report := self._client.query([host])[0].get(host.id)) is None or not _is_idle(report, ending):
             if time.monotonic() >= end:
                 raise ClusterError(
                     f"Not all guests of {host.name} have shut down within {GUEST_SHUTDOWN_LIMIT:g} s. The poweroff "
@@ -157,12 +167,13 @@ class Maintenance(Operations):
                 )
             self._output.progress(f"Waiting for the guests of {host.name} to shut down")
             self._deadline.sleep(self.interval, f"The guests of {host.name} have not shut down yet.")
-        self._output.line(f"{host.name} runs no guest. Those that have not moved boot when it is back.")
+        self._announce_reboot(survey)  # so that the owners wait for this host, instead of copying to another one
+        self._output.line(f"{host.name} runs no guest. Those that have not moved boot when one of their hosts is up.")
 
     def _announce_reboot(self, survey: Survey) -> None:
         """Mark this host as shutting down, if etcd accepts that now. `undrain` cannot cancel a shutdown."""
         host = survey.state.hosts.get(self._client.host)
-        if host and not host.is_shutting_down and survey.summary.etcd.quorum and not survey.state.frozen:
+        if host and not host.is_shutting_down and _has_quorum(survey):
             self._latest = survey
             with suppress(ClusterError):  # the next poll retries
                 self._set_drain(survey, host, Drain.BOTH if host.drain else Drain.SHUTDOWN)
@@ -274,23 +285,30 @@ def _may_move(survey: Survey, guest: GuestSummary, host: Host) -> bool:
     return guest.host == host.name and runs and any(it.id in survey.reports or it.is_shutting_down for it in others)
 
 
-def _can_drain_now(survey: Survey, host: Host) -> bool:
-    """Return whether a running guest depends on a host, and can leave it without the return of etcd or of a host."""
-    if not survey.summary.etcd.quorum or survey.state.frozen:
-        return False
-    stays_up = any(each.id != host.id and not each.is_shutting_down for each in survey.hosts_up)
+def _has_quorum(survey: Survey) -> bool:
+    return survey.summary.etcd.quorum and not survey.state.frozen
+
+
+def _can_leave(survey: Survey, host: Host) -> bool:
+    """Return whether a running guest depends on a host, and another host stays up."""
+    others = (each for each in survey.hosts_up if each.id != host.id and not each.is_shutting_down)
+    stays_up = any(not survey.reports[each.id].poweroff_announced for each in others)
     running = (each for each in survey.summary.guests if each.state is not GuestState.STOPPED)
     return stays_up and not all(_has_left(survey, each, host) for each in running)
 
 
-def _is_idle(report: HostReport) -> bool:
-    """Return whether the agent of a host that powers off has nothing left to complete.
+def _is_idle(report: HostReport, ending: Container[HostId]) -> bool:
+    """Return whether the agent of a host that powers off has nothing left to complete. `ending`: the hosts that power
+    off too, and so send their guests' last writes.
 
     With quorum, it may still take a guest over or back. It cannot shut down a domain that an operator has paused.
     """
     for guest in report.guests.values():
+        if guest.stored is None:
+            continue
         is_ending = guest.engine if guest.domain is DomainState.ABSENT else guest.domain is not DomainState.PAUSED
-        if guest.stored and (is_ending or (not report.etcd_problem and (guest.replica or guest.held))):
+        receives = guest.replica and guest.replica.peer_connected and guest.stored.record.owner in ending
+        if is_ending or receives or (not report.etcd_problem and (guest.replica or guest.held)):
             return False
     return True
 

@@ -1,6 +1,6 @@
 """Checks an override (admin/ownership_commands.py) against etcd and the other agents, and publishes its term.
 
-If etcd cannot be changed, the guest runs unprotected, and its owner cannot change, until `cluster rebuild`.
+If etcd cannot be changed, the guest runs unprotected until an agent has published that term.
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ class CheckedOverride:
         return f"This host now owns {shlex.quote(self.before.display_name)}, and its agent runs it. " + (
             "It is protected again once a standby is available"
             if published
-            else "etcd does not have this change, so the guest stays unprotected. When etcd is available, run "
-            "`checkpointd cluster rebuild`, and keep the other host off until then"
+            else "It stays unprotected until etcd is available. Start the other host only while this one is up and "
+            "reachable, or it may boot a second copy"
         )
 
     def _await_term(self) -> int:

@@ -722,6 +722,7 @@ class Agent(Closing):
         """Execute an action, in its own thread. Raises CheckpointdError."""
         match action:
             case a.CompareAndSwap(uuid, old, new):
+                self._local.records.sync()  # the write of its intent or claim may have failed after the rename
                 with self._metrics.etcd_request():
                     record = self._store.compare_and_swap(uuid, old, new)
                 self._post(self._on_cas_result, action, record)

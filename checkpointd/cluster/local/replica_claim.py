@@ -14,12 +14,12 @@ from checkpointd.util.errors import VolumeError
 from checkpointd.util.proc import boot_id
 
 
-def claim(records: OwnershipStore, uuid: str, term: int) -> None:
+def claim(records: OwnershipStore, uuid: str, term: int, required_epoch: int = 0) -> None:
     """Verify the volumes of the up-to-date standby of `term`, make them bootable, and store its claim. Can be repeated
-    after a crash. Raises VolumeError, OwnershipError, StateError and OSError.
+    after a crash. `required_epoch`: the owner's position. Raises VolumeError, OwnershipError, StateError and OSError.
     """
     before = records.load(uuid)
-    claimed = before.claimed_without_memory(term, boot_id())
+    claimed = before.claimed_without_memory(term, None, boot_id())
     with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes
         if before.replicas:
             recovered = files.enter_context(recover(records.host_dir, before))
@@ -28,6 +28,7 @@ def claim(records: OwnershipStore, uuid: str, term: int) -> None:
                     f"The journal of {before.display_name} has no complete epoch, so the guest is not booted here. "
                     "Wait for its owner, or see `checkpointd runbook owner-unreachable`."
                 )
+            claimed = before.claimed_without_memory(term, recovered.epoch, boot_id(), required=required_epoch)
             as_owner = claimed.adopted(claimed.claim_record())
             for disk, path in before.replicas.items():  # recover() only logs an error of a change log
                 if inspect(records.host_dir, as_owner, disk, Path(path)).integrity is not Integrity.INTACT:

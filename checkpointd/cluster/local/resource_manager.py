@@ -46,12 +46,12 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, LearnerStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.daemon.units import parse_size
-from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha import consent, permits, requests, start_gate
 from checkpointd.ha.containment import SourceCopy
 from checkpointd.ha.handovers import HandoverFile
-from checkpointd.ha.ownership import TRACKED, Copy, Ownership, PeerAddress
+from checkpointd.ha.ownership import TRACKED, Copy, Ownership, PeerAddress, boots_from_disks
+from checkpointd.ha.position import load_position
 from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.ha.term import Cause, TermRecord
@@ -287,6 +287,7 @@ class LocalHost:
         return HostReport(
             version=checkpointd.__version__,
             secondary_ready=daemons.secondary_ready,
+            poweroff_announced=poweroff.is_announced(self._run_dir),
             powering_off=poweroff.has_begun(self._run_dir),
             free_memory=(free_memory + sum(daemons.retained.values())) // MEMORY_STEP * MEMORY_STEP,
             guests=guests,
@@ -353,6 +354,8 @@ class LocalHost:
             never_ran=record.never_ran,
             by_yield=record.last_yield is not None,
             up_to_date=record.up_to_date,
+            position=load_position(self.records.host_dir, record) if domain.state is DomainState.ABSENT else None,
+            boots_from_disks=boots_from_disks(record.generations),
             split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
@@ -540,8 +543,8 @@ class LocalHost:
                 self.records.update(uuid, lambda record: record.with_intent(term))
             case a.ClaimDisks(term=term, disks=disks):
                 final_disks.claim(self.records, uuid, term, disks)
-            case a.ClaimWithoutMemory(term=term, spec=spec):
-                self._claim_without_memory(term, spec.info)
+            case a.ClaimWithoutMemory():
+                self._claim_without_memory(action)
             case a.Adopt(record=record, peer=peer):
                 self._begin_term(uuid, record)
                 address = (
@@ -570,10 +573,8 @@ class LocalHost:
             case a.UnblockOutput():
                 self._require_alone(uuid)
                 self.hypervisor.unblock_output(self._domain(uuid))
-                for volume in self.records.load(uuid).volumes:
-                    ChangeLog(self.records.host_dir, uuid, volume.disk).end_sync()
-            case a.StartSwitchover():
-                self._start_switchover(uuid)
+            case a.StartSwitchover(urgent=urgent):
+                self._start_switchover(uuid, urgent=urgent)
             case a.BootGuest(spec=spec):
                 self._boot(spec)
             case a.ShutDownGuest():
@@ -608,13 +609,13 @@ class LocalHost:
             case _:
                 assert_never(action)
 
-    def _claim_without_memory(self, term: int, info: DomainInfo) -> None:
+    def _claim_without_memory(self, action: a.ClaimWithoutMemory) -> None:
         from checkpointd.cluster.local import replica_claim  # imported late, because an idle agent does not need it
 
-        info = _as_remote(info)
-        if problem := self._check_uplinks(info) or self._readiness().problem_without_blocking(info):
+        info = _as_remote(action.spec.info)
+        if problem := self._check_uplinks(info) or self._readiness().problem(info):
             raise HypervisorError(f"{info.name} cannot boot here, so it is left to its owner. {problem}")
-        replica_claim.claim(self.records, info.uuid, term)
+        replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch)
 
     def _readiness(self) -> ReadinessCheck:
         """Raises UsageError."""
@@ -701,11 +702,11 @@ class LocalHost:
         if entry := self._daemon(Service(uuid)):
             send_command(entry, requests.SetLearner(None), self._factor)
 
-    def _start_switchover(self, uuid: str) -> None:
+    def _start_switchover(self, uuid: str, *, urgent: bool) -> None:
         entry = self._daemon(Service(uuid))
         if entry is None:
             raise DaemonError("The guest's primary is not running. Retry when `checkpointd status` shows `protected`.")
-        Handover(entry).wait()
+        Handover(entry, urgent=urgent).wait()
 
     # ------------------------------------------------------------ domains
 

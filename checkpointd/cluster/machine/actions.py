@@ -172,6 +172,7 @@ class StartSwitchover:
 
     uuid: str
     renews_device_model: bool = False  # its only purpose; for the log
+    urgent: bool = False  # as in requests.Switchover
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +223,7 @@ class ClaimWithoutMemory:
     uuid: str
     term: int
     spec: GuestSpec
+    required_epoch: int = 0  # the owner's position in that term, which the volumes must have reached; 0: not known
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,8 +95,9 @@ def etcd_restored(name: str, adopted: TermRecord, found: TermRecord | None) -> P
 def forced(name: str) -> Problem:
     return Problem(
         "forced",
-        f"An operator has forced {name} to run on this host without etcd. It stays unprotected.",
-        "When etcd is available, run `checkpointd cluster rebuild`.",
+        f"An operator has forced {name} to run on this host without etcd. It stays unprotected until etcd has "
+        "that term.",
+        "Restore etcd's quorum. If this then persists, see `checkpointd runbook forced`.",
     )
 
 
@@ -166,6 +167,10 @@ def switchover_failed(cause: Problem) -> Problem:
 
 def start_failed(cause: Problem | None) -> Problem:
     return Problem("start-failed", f"Its last start has failed. {cause or 'See `checkpointd history`.'}")
+
+
+def boot_failed(cause: Problem) -> Problem:
+    return Problem("start-failed", f"The guest does not boot here, so it is being moved. {cause.message}", cause.hint)
 
 
 def change_failed(cause: Problem) -> Problem:

@@ -22,9 +22,9 @@ from checkpointd.cluster.machine.attempts import Attempts
 from checkpointd.cluster.machine.move_queue import MoveQueue
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
-from checkpointd.cluster.machine.standby_choice import ChoiceMemory, SetStandby, StandbyChoice
+from checkpointd.cluster.machine.standby_choice import MOVE_HOLD_DOWN, ChoiceMemory, SetStandby, StandbyChoice
 from checkpointd.cluster.machine.stopped import StoppedGuest
-from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, OutageGrace
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, HoldDown, OutageGrace
 from checkpointd.cluster.reports import (
     CopyState,
     DomainState,
@@ -36,6 +36,7 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.units import SECOND
+from checkpointd.ha.containment import is_ahead
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import CRASHES, EndReason
@@ -94,6 +95,8 @@ class _Memory:
     switchover: Backoff = field(default_factory=Backoff)
     move_failure: Problem | None = None  # why `move_to` is to be cleared
     restarts: RestartPolicy = field(default_factory=RestartPolicy)
+    boot_failure: Problem | None = None  # why the guest is being moved instead of booted, until `boot_moves` ends
+    boot_moves: HoldDown = field(default_factory=lambda: HoldDown(*MOVE_HOLD_DOWN))
     attempts: Attempts = field(default_factory=Attempts)
     poweroff_until: int = 0  # until then the guest may complete a shutdown that its owner's poweroff has begun
     problem: Problem | None = None
@@ -305,7 +308,7 @@ class _GuestStep:
         if self.local.stored:
             memory.choice.observe(self.view, self.uuid, self.local.stored.record, self.now)
         stops_learner = self._has_obsolete_learner()
-        action = self._follow_record() or self._reload_engine()
+        action = self._publish_override() or self._follow_record() or self._reload_engine()
         if stops_learner and not isinstance(action, _BEFORE_STOP_LEARNER):
             action = a.StopLearner(self.uuid)
         if action and not _is_due(memory, action, self.now):
@@ -324,6 +327,19 @@ class _GuestStep:
 
     # ------------------------------------------------------------ the record
 
+    def _publish_override(self) -> a.Action | None:
+        """Write the term of any host's override to etcd, because the old record still lets another host take over. If
+        one already has, only an operator can choose between the two copies.
+        """
+        reports = {host: self._report_of(host) or NO_REPORT for host in self.view.peers} | {self.view.host: self.local}
+        stored = (each.stored for each in reports.values() if each.stored and not each.restored)
+        forced = [each.record for each in stored if _is_forced(each, self.record)]
+        if self._obstacle or len(forced) != 1 or forced[0].term <= self.record.term:
+            return None
+        has_rival = any(each.is_serving for host, each in reports.items() if host != forced[0].owner)
+        action = a.CompareAndSwap(self.uuid, self.record, forced[0])
+        return action if not has_rival and _is_due(self.memory, action, self.now) else None
+
     def _follow_record(self) -> a.Action | None:
         """Adopt a later record, or act in this host's role in the adopted one."""
         stored, record, is_owner = self.local.stored, self.record, self.record.owner == self.view.host
@@ -337,7 +353,7 @@ class _GuestStep:
             self.record = stored.record
         if stored.is_owner:
             return self._as_owner()
-        self.memory.restarts = RestartPolicy()
+        self.memory.restarts, self.memory.boot_failure = RestartPolicy(), None
         return self._as_former_owner() or (self._as_standby(stored) if stored.is_standby else self._as_other_host())
 
     def _adopt(self) -> a.Action | None:
@@ -415,7 +431,9 @@ class _GuestStep:
         owner = self._report_of(self.record.owner)
         is_lost = owner.has_lost_guest if owner else self._has_lasted("owner unreachable", PEER_GRACE)
         is_due = is_lost and self.view.local.secondary_ready  # which a won claim needs
-        return a.ClaimWithoutMemory(self.uuid, self.record.term, self.spec) if is_due else None
+        position = owner.position if owner else None
+        required = position.number if position and position.term == self.record.term else 0
+        return a.ClaimWithoutMemory(self.uuid, self.record.term, self.spec, required) if is_due else None
 
     def _as_other_host(self) -> a.Action | None:
         local = self.local
@@ -582,7 +600,9 @@ class _GuestStep:
     # ------------------------------------------------------------ the owner after its claim has won
 
     def _complete_promotion(self) -> a.Action | None:
-        """Wait for the guest to start. If it cannot, relinquish it to its former owner, or boot it from the disks."""
+        """Wait for the guest to start. If it cannot, relinquish it to a former owner that has its memory or newer
+        disks. Otherwise boot it from the disks here.
+        """
         local, previous = self.local, self.record.previous
         state = local.replica.state if local.replica else None
         former = self._report_of(previous) if previous and previous in self.view.cluster.hosts else NO_REPORT
@@ -597,7 +617,8 @@ class _GuestStep:
             return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         if not self.in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
-        if previous and former and former.domain in (DomainState.RUNNING, DomainState.PAUSED):
+        has_domain = former is not None and former.domain in (DomainState.RUNNING, DomainState.PAUSED)
+        if previous and former and (has_domain or is_ahead(former.position, local.boots_from_disks)):
             # The last report of a host that has just failed lasts for seconds, and shows an earlier term.
             is_recent = former.stored is not None and former.stored.record == self.record
             if not (is_recent or self._has_lasted("former owner reachable", PEER_GRACE)):
@@ -709,7 +730,19 @@ class _GuestStep:
         if spec != self.spec:
             return self._write_spec(spec)
         self.in_term.failed_boot = None
+        if self._gives_up_boot():
+            return self._compare_and_swap(self.view.host, None, Cause.STOP)
         return self._drop_replica() or a.BootGuest(self.uuid, self.spec)
+
+    def _gives_up_boot(self) -> bool:
+        """Return whether the guest is to move as a stopped guest, because its boots keep failing on this host."""
+        memory, (_, retry) = self.memory, self.in_term.retries.get(a.BootGuest, (None, Backoff()))
+        if retry.problem is None or self.spec.change or not self._has_lasted_with_quorum("boot fails", PEER_GRACE):
+            return False
+        if not self._is_before(memory.boot_moves.until) and self.choice.successors():
+            memory.boot_failure = problems.boot_failed(retry.problem)
+            memory.boot_moves.start(self.now)
+        return memory.boot_failure is not None
 
     # ------------------------------------------------------------ a stopped guest
 
@@ -736,9 +769,12 @@ class _GuestStep:
     def _manage_disks(self) -> a.Action | None:
         if self.obstacle:
             return self._blocked(self.obstacle)
-        guest = StoppedGuest(self.choice)
-        decision = guest.as_owner() if self.record.owner == self.view.host else guest.as_standby()
-        self.memory.problem = guest.problem
+        guest, memory = StoppedGuest(self.choice), self.memory
+        if memory.boot_failure and not (self._is_before(memory.boot_moves.until) and guest.can_move):
+            memory.boot_failure = None
+        is_owner = self.record.owner == self.view.host
+        decision = guest.as_owner(may_boot=not memory.boot_failure) if is_owner else guest.as_standby()
+        memory.problem = memory.boot_failure or guest.problem
         return self._propose(decision) if isinstance(decision, TermRecord) else decision
 
     # ------------------------------------------------------------ the owner with a standby
@@ -800,10 +836,11 @@ class _GuestStep:
             return a.StartEngine(self.uuid, self.spec) if runnable and (adopted or local.output_blocked) else None
         if self.in_term.engine_starts and runnable and not self.memory.attempts.has_failed_in_term:  # it was killed
             self.memory.attempts.failed(problems.engine_failed(name), self.now)
-        # A new engine would keep the output blocked for its entire full sync.
-        if local.output_blocked or local.held or self.in_term.engine_starts >= ENGINE_STARTS_MAX:
+        # A new engine keeps the replica until a client waits. It could not tell that the guest has seen an I/O error.
+        is_unfit = local.output_blocked and (self.in_term.unfit or local.storage_suspect or not runnable)
+        if is_unfit or local.held or self.in_term.engine_starts >= ENGINE_STARTS_MAX:
             return self._standby_failed(standby, problems.engine_failed(name), first=RETRY_FIRST)
-        if adopted and runnable and self.view.peers[standby].secondary_ready:
+        if runnable and (local.output_blocked or (adopted and self.view.peers[standby].secondary_ready)):
             self.in_term.standby_failed = False
             return a.StartEngine(self.uuid, self.spec)
         if self._has_lasted("standby not ready", PEER_GRACE):
@@ -907,7 +944,7 @@ class _GuestStep:
                 return None
             if (action := self.choice.request_turn()) or not self.choice.has_turn:
                 return action
-        return a.StartSwitchover(self.uuid, renews_device_model=renews)
+        return a.StartSwitchover(self.uuid, renews_device_model=renews, urgent=self.is_shutting_down)
 
     def _may_renew_device_model(self, standby: HostId) -> bool:
         """Return whether the device model has grown, and the standby is fit. It can wait for hours."""

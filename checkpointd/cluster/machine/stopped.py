@@ -41,7 +41,17 @@ class StoppedGuest:
 
     # ------------------------------------------------------------ the owner
 
-    def as_owner(self) -> Decision:
+    @property
+    def can_move(self) -> bool:
+        """Whether a guest that does not boot here can be given to another host. `start` requests another attempt."""
+        own = self._copy_on(self._host.id)
+        if not lifecycle.is_to_run(self._spec) or self._spec.is_start_pending:
+            return False
+        return (own is None or own.state is CopyState.INTACT) and bool(
+            self._record.standby or self._choice.successors()
+        )
+
+    def as_owner(self, *, may_boot: bool) -> Decision:
         """Boot the guest on request. Until then, keep a second copy of its disks."""
         spec, host = self._spec, self._host
         if spec.shutdown:
@@ -50,7 +60,7 @@ class StoppedGuest:
             return a.UpdateSpec(self._uuid, spec, replace(spec, move_to=None))
         if not host.drain and (action := self._update_origin()):
             return action
-        if spec.desired is Desired.RUNNING:
+        if spec.desired is Desired.RUNNING and may_boot:
             return self._choice.release() or (None if host.is_shutting_down else self._boot())
         own = self._copy_on(host.id)
         return (self._keep_second_copy(own) or self._choice.release()) if own else None
@@ -136,6 +146,8 @@ class StoppedGuest:
             return None
         if action := self._update_origin():  # the drained owner may be down
             return action
+        if self._view.peers.get(record.owner) and self._view.peers[record.owner].cannot_boot(self._uuid):
+            self._choice.memory.replacement.replaced[record.owner] = self._choice.now  # any other host comes first
         standby = record.owner if self._has_disks(record.owner, record.generation) else None
         return self._after_claim(self._with_standby(standby, record.generation), tuple(self._spec.info.disks))
 

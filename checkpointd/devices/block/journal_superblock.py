@@ -85,6 +85,7 @@ class Superblock:
     version: int = 0
     replay: Position = Position()  # noqa: RUF009 - immutable. All earlier batches are on the volumes
     last_batch: int = 0  # the number of one that the replay must reach; 0: it may find none
+    before_images: bytes = b""  # like `samples`, of contents that recent writes have replaced
 
     def render(self) -> bytes:
         """Return the block to write to a slot. Raises ValueError if there are too many disks."""

@@ -29,11 +29,13 @@ class SetUpToDate:
 
     term: int
     value: bool
+    epoch: int = 0  # whose ack waits for it
 
     def apply(self, record: Ownership, _boot_id: str) -> Ownership:
         if record.term != self.term:
             return record
-        return replace(record, up_to_date=self.value and record.is_standby and record.copy is Copy.STALE)
+        value = self.value and record.is_standby and record.copy is Copy.STALE
+        return replace(record, up_to_date=value, up_to_date_epoch=self.epoch)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ import logging
 import os
 import sys
 
-from tests.support.simulation import planned_work
+from tests.support.simulation import liveness, planned_work
 from tests.support.simulation.promise import play_round
 from tests.support.simulation.scenarios import SCENARIOS, play
 from tests.support.simulation.schedules import SCHEDULES, explore
@@ -17,7 +17,8 @@ from tests.support.simulation.schedules import SCHEDULES, explore
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.support.simulation", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    for name, run in (("replay", "schedule"), ("promise", "round of partial failures")):
+    runs = {"replay": "schedule", "liveness": "schedule with permanent faults", "promise": "round of partial failures"}
+    for name, run in runs.items():
         replay = commands.add_parser(name, help=f"print the trace of each {run}")
         replay.add_argument("mode", choices=SCHEDULES)
         replay.add_argument("seeds", type=int, nargs="+")
@@ -30,6 +31,9 @@ def main() -> None:
     if arguments.command == "replay":
         for seed in arguments.seeds:
             sys.stdout.write(explore(arguments.mode, seed).format_trace() + "\n")
+    elif arguments.command == "liveness":
+        for seed in arguments.seeds:
+            sys.stdout.write(liveness.explore(arguments.mode, seed)[0].format_trace() + "\n")
     elif arguments.command == "promise":
         for seed, victim in itertools.product(arguments.seeds, ("owner", "standby")):
             sys.stdout.write(play_round(arguments.mode, seed, victim)[0].format_trace() + "\n")

@@ -90,15 +90,17 @@ class Agent(Process):
 
     def _execute(self, action: a.Action) -> None:
         self.world.log(f"{self.host}: agent executes {type(action).__name__}")
-        if isinstance(action, a.CompareAndSwap | a.UpdateSpec | a.Freeze):
-            self._write(action)
-            return
         if isinstance(action, a.PrepareStandby):
             fit = (peer.id for peer in self._reachable_peers() if peer.uplink and peer.storage == "works")
             ready = action.host.id in fit
             self.after(LATENCY if ready else POLL, lambda: self._completed(action, None if ready else TIMEOUT))
             return
         try:
+            if isinstance(action, a.CompareAndSwap):
+                self.host.store.sync()
+            if isinstance(action, a.CompareAndSwap | a.UpdateSpec | a.Freeze):
+                self._write(action)
+                return
             problem = self.host.execute(action)
         except (OwnershipError, StateError) as error:
             problem = Problem("ownership-error", str(error))

@@ -24,10 +24,10 @@ from checkpointd.cluster.reports import (
     StoredRecord,
     VolumeReport,
 )
-from checkpointd.cluster.summary import EtcdSummary, summarize
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha import permits, schema, start_rules
-from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
+from checkpointd.ha.ownership import Copy, Ownership, PeerAddress, boots_from_disks
 from checkpointd.ha.schema import Change, ClusterState, Desired, Drain, GuestSpec
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.machine import PrimaryState
@@ -38,7 +38,7 @@ from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.server import Peer
-from tests.support.simulation import primary, secondary
+from tests.support.simulation import primary, secondary, site
 from tests.support.simulation.agent import TIMEOUT, Agent
 from tests.support.simulation.etcd import Etcd
 from tests.support.simulation.etcd_members import Members
@@ -84,6 +84,7 @@ class Cluster(World):
         record, spec = self.etcd.record, self.etcd.spec
         if (
             record.standby is None
+            or self.oracles.abandoned is not None
             or spec.move_to
             or spec.shutdown
             or spec.change
@@ -130,6 +131,16 @@ class Cluster(World):
                 etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.SHUTDOWN)
             case ["begin-poweroff", name]:
                 host(name).powering_off = True
+            case ["shut-down", name]:
+                site.shut_down(host(name))
+            case ["snapshot", name]:
+                site.snapshot(host(name))
+            case ["roll-back", name]:
+                site.roll_back(host(name))
+            case ["force-standalone", name]:
+                site.force_standalone(host(name))
+            case ["force-failover", name]:
+                site.force_failover(host(name))
             case ["undrain", name]:
                 etcd.hosts[host(name).id] = host(name).member
             case ["volume", name, state]:
@@ -155,6 +166,10 @@ class Cluster(World):
         self.etcd.members.repair()
         self.etcd.quorum, self.etcd.alarm, self.etcd.delay = True, False, 0.0
         self.etcd.hosts = {host.id: host.member for host in self.hosts}
+        for host in self.hosts:
+            if host.poweroff_announced or host.powering_off:  # that cannot be cancelled
+                host.power_off()
+                host.power_on()
 
     def recover(self) -> None:
         self.repair()
@@ -163,6 +178,12 @@ class Cluster(World):
             self.run(LATE_WRITES)
             self.apply("start-guest")
         self.settle()
+
+    def operate(self) -> None:
+        if self.oracles.abandoned is not None:
+            site.resolve_split_brain(self)
+        while self.oracles.diverged:
+            site.discard(self.host(self.oracles.diverged.pop().name))
 
     def settle(self, stable: float = STABLE) -> Host:
         owner = super().settle(stable)
@@ -184,7 +205,8 @@ class ClusterHost(Host):
         self.agent: Agent | None = None
         self.learner: LearnerSender | None = None
         self.copy_state = CopyState.INTACT  # of a complete copy on working storage
-        self.powering_off = False  # the marker of daemon/poweroff.py
+        self.poweroff_announced = self.powering_off = False  # the markers of daemon/poweroff.py
+        self.snapshot: site.Snapshot | None = None
         self._permit = False
         self._booting: DomainInfo | None = None  # the definition, during BootGuest
         self._end: EndReason | None = None  # of the last domain
@@ -259,7 +281,7 @@ class ClusterHost(Host):
     def power_off(self) -> None:
         super().power_off()
         self.agent, self.learner, self._permit, self._end = None, None, False, None
-        self.powering_off = False
+        self.poweroff_announced = self.powering_off = False
 
     def start_agent(self) -> None:
         if self.powered and self.agent is None:
@@ -294,12 +316,15 @@ class ClusterHost(Host):
         running = (each for each in self.world.hosts if each.agent and not each.agent.is_frozen)
         return [each for each in running if self.world.network.connects("agents", self.name, each.name)]
 
-    def reports_protected(self) -> Iterator[str]:
-        """Survey the cluster as admin/cluster/client.py does, and read the agent's metrics."""
+    def survey(self) -> ClusterSummary:
+        """Survey the cluster as admin/cluster/client.py does."""
         hosts = self.reachable_agents()
         state = self.world.etcd.read() if self.can_read_etcd() else self.cached_state
         reports, statuses = {each.id: each.observe() for each in hosts}, {each.id: each.statuses() for each in hosts}
-        summaries = {"`status`": summarize(state, reports, EtcdSummary(quorum=self.can_write_etcd()), statuses)}
+        return summarize(state, reports, EtcdSummary(quorum=self.can_write_etcd()), statuses)
+
+    def reports_protected(self) -> Iterator[str]:
+        summaries = {"`status`": self.survey()}
         if self.agent and not self.agent.is_frozen:
             summaries["the metrics"] = self.agent.summary()
         for source, summary in summaries.items():
@@ -324,6 +349,10 @@ class ClusterHost(Host):
             never_ran=record.never_ran,
             by_yield=record.last_yield is not None,
             up_to_date=record.up_to_date,
+            problem=self.agent.reconciler.problem(UUID) if self.agent else None,
+            position=self.probe.evidence.position if state is DomainState.ABSENT else None,
+            boots_from_disks=boots_from_disks(record.generations),
+            split_brain=record.conflict,
             has_volumes=bool(record.volumes),
             volumes={"xvda": VolumeReport(allocated=0)} if record.volumes else {},  # maintenance.py has the sizes
             domain=state,
@@ -339,6 +368,7 @@ class ClusterHost(Host):
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
             secondary_ready=ready,
+            poweroff_announced=self.poweroff_announced,
             powering_off=self.powering_off,
             guests={UUID: guest} if guest.stored or domain else {},
             etcd_problem=None if self.agent and self.agent.quorum else TIMEOUT,
@@ -383,10 +413,11 @@ class ClusterHost(Host):
                 if self.verify_copy().state not in (CopyState.INTACT, CopyState.AHEAD):
                     return FAULT
                 self.update(lambda old: old.with_disks_claimed(term))
-            case a.ClaimWithoutMemory(_, term):
+            case a.ClaimWithoutMemory(_, term, _, required):
                 if self.copy_state is not CopyState.INTACT or self.storage != "works" or not self.uplink:
                     return FAULT
-                self.update(lambda old: old.claimed_without_memory(term, self.boot_id))
+                epoch = self.journal_epoch
+                self.update(lambda old: old.claimed_without_memory(term, epoch, self.boot_id, required=required))
             case a.Adopt(_, record, peer):
                 self._forget_end(record)
                 self.update(
@@ -407,9 +438,9 @@ class ClusterHost(Host):
                     engine.detach()
                 elif engine:
                     engine.handle(e.DetachRequested())
-            case a.StartSwitchover():
+            case a.StartSwitchover(urgent=urgent):
                 if engine:
-                    engine.call(lambda: engine.handle(e.SwitchoverRequested()))
+                    engine.call(lambda: engine.handle(e.SwitchoverRequested(urgent)))
             case a.StartLearner(_, _, host):
                 self.learner = LearnerSender(self, self.world.host(host.name))
             case a.StopLearner():

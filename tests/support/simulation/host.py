@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.status import GuestStatus
 from checkpointd.devices.block import io_stall
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership
+from checkpointd.ha.position import position_of
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, identity_of
@@ -104,6 +106,8 @@ class Host(ABC):
         # On stable storage.
         self.store = Store(self)
         self.disk: Data | None = None  # with the synced part of the journal. None: blank, or partly overwritten
+        self.journal_epoch = EpochId(0, 0)  # the last one that has changed the replica's disk
+        self.stored_position = EpochId(0, 0)  # see ha/position.py
         # Lost with the power.
         self.powered = self.rebooting = False
         self.boot_id = ""
@@ -119,6 +123,9 @@ class Host(ABC):
         self._probed = 0, Fitness()  # when, and with which result
         self.uplink = True  # to the clients
         self.storage, self.storage_since_ns = "works", 0  # of the guest's volume; also "hangs" or "fails"
+        self.is_slow = False  # the storage works, but a takeover would take too long
+        self.is_kept_off = False  # an operator has asserted that with --force
+        self.was_alone_after_rollback = False  # no host could tell it that its copy is an old one
 
     def __repr__(self) -> str:
         return self.name
@@ -133,7 +140,8 @@ class Host(ABC):
 
     @property
     def probe(self) -> VolumeProbe:
-        return VolumeProbe("xvda", "/dev/vg/web", self.name, blank=not self.record.volumes, evidence=INTACT)
+        evidence = INTACT._replace(position=position_of(self.record, self.stored_position))
+        return VolumeProbe("xvda", "/dev/vg/web", self.name, blank=not self.record.volumes, evidence=evidence)
 
     @property
     def fitness(self) -> Fitness:
@@ -181,7 +189,7 @@ class Host(ABC):
         return self.engine, self.supervisor, self.secondary
 
     def power_on(self) -> None:
-        if not self.powered:
+        if not (self.powered or self.is_kept_off):
             self.powered, self.boot_id = True, f"{self}{next(self.world.numbers)}"
             self.frozen.clear()
 
@@ -241,7 +249,7 @@ class Host(ABC):
 
     def check_boot(self) -> Problem | None:
         record, start = self.record, StartAttempt("", [self.probe])
-        refusal = start_rules.may_start(record, start, None)
+        refusal = start_rules.may_start(record, start, None) or (None if self.storage == "works" else FAULT)
         if refusal is None and start_rules.must_query_peer(record, start):
             refusal = start_rules.may_start(record, start, self._query_peer())
         if refusal is None and self.secondary and self.secondary.has_volume_open:
@@ -275,7 +283,7 @@ class Host(ABC):
         self.world.publish(f"{self}: guest {how}")
         require(self.domain is None, f"two copies: {self} has two domains")
         self.world.oracles.on_run(self, memory)
-        self.domain = Domain(info, memory or ())
+        self.domain, self.world.has_guest_ended = Domain(info, memory or ()), False
         self.apply_load()
 
     def apply_load(self) -> None:
@@ -330,12 +338,13 @@ class Host(ABC):
         if not (self.domain and self.domain.runs):
             return False
         self.domain.end, self.domain, self.rebooting = reason, None, reason is EndReason.REBOOT
+        self.world.has_guest_ended = reason is not EndReason.POWEROFF
         self.on_state_change()
         return True
 
     def _serve(self) -> None:
         """Execute a client's write if the guest runs. The guest syncs its disk before it replies."""
-        domain = self.domain
+        domain = None if self.world.client_is_idle else self.domain
         if domain:
             domain.request_waits = domain.suspended
         if domain and domain.runs and self.storage == "fails":

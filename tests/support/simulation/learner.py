@@ -29,7 +29,8 @@ class LearnerSender(Process):
         target, term = self.target, self.report.term
         if self.report.state is LearnerState.FAILED:
             return
-        if not self.host.connect(target.name) or target.record.term > term or target.storage != "works":
+        has_storage = self.host.storage == target.storage == "works"
+        if not self.host.connect(target.name) or target.record.term > term or not has_storage:
             self._enter(LearnerState.FAILED)
         elif target.record.term == term:  # until then its secondary ignores the sender
             self._rounds += 1

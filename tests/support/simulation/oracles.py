@@ -30,15 +30,26 @@ class Oracles:
         self._world = world
         self.replied: set[Host] = set()  # the hosts from which a new reply has arrived
         self.overridden = False  # an operator has promoted a stale replica, so the other copy needs `discard`
+        self.diverged: set[Host] = set()  # the hosts that have refused to overwrite such a copy
         self.runs_elsewhere = False  # the guest was migrated to a host outside the simulation
         self.last_reply_ns = 0
+        self.reply_ns: list[int] = []  # when each acknowledged write was confirmed
+        # What a newer copy had when a rolled-back one was booted. It must stay until an operator discards it.
+        self.abandoned: Data | None = None
         self._acknowledged: Data = ()
         self._server: Host | None = None  # sent the last new reply
         self._term = 0  # on that host's stable storage at the time
         self._replied_ns: int | None = None  # None: an outage has been published
         self._progress_ns: dict[Host, int] = {}  # see on_progress()
 
+    def is_current(self, data: Data | None) -> bool:
+        """Return whether a copy has every acknowledged write. None: it is blank or partly overwritten."""
+        return data is not None and contains(data, self._acknowledged)
+
     def tick(self) -> None:
+        if self.abandoned is not None:
+            is_kept = any(host.disk and contains(host.disk, self.abandoned) for host in self._world.hosts)
+            require(is_kept, "lost write: the newer copy was overwritten, after an older one has booted")
         for host in self._world.hosts:
             if host.engine and host.engine.is_frozen:  # the supervisor's kill of a hung engine is not simulated
                 self.on_progress(host)
@@ -59,8 +70,10 @@ class Oracles:
             if other is not host and other.domain and not other.domain.held:
                 require(self._world.is_contained(other.domain), f"two copies: the guest runs on {host} and on {other}")
         require(not self.runs_elsewhere, f"two copies: the guest runs on {host} and on the target of its migration")
-        current = memory is not None and contains(memory, self._acknowledged)
-        require(current, f"lost write: {host} runs the guest without an acknowledged write")
+        if memory is not None and not self.is_current(memory) and host.was_alone_after_rollback:
+            self.abandoned, self._acknowledged, self.overridden = self._acknowledged, memory, True
+            del self.reply_ns[len(memory) :]
+        require(self.is_current(memory), f"lost write: {host} runs the guest without an acknowledged write")
 
     def on_reply(self, host: Host, data: Data) -> None:
         """Check a reply that reflects `data`. It may be a late one, but may not contradict another."""
@@ -68,7 +81,7 @@ class Oracles:
             return
         require(contains(data, self._acknowledged), f"lost write: {host} has replied without an acknowledged write")
         for other in self._world.hosts:
-            if other is not host and (replica := other.promotable_replica()) is not None:
+            if other is not host and not other.is_kept_off and (replica := other.promotable_replica()) is not None:
                 require(contains(replica, data), f"output commit: a failover to {other} would revoke a reply")
                 is_durable = other.disk is not None and contains(other.disk, data)
                 require(is_durable, f"durability: a power failure of {other} would lose a confirmed write")
@@ -78,6 +91,7 @@ class Oracles:
         if moved or self._replied_ns is None:
             self._world.publish(f"client: replies from {host}")
         self._acknowledged, self._server, self._term, self._replied_ns = data, host, term, self._world.now
+        self.reply_ns += [self._world.now] * (len(data) - len(self.reply_ns))
         self.replied.add(host)
         self.last_reply_ns = self._world.now
 
@@ -87,3 +101,4 @@ class Oracles:
 
     def on_split_brain(self, host: Host, text: str) -> None:
         require(self.overridden, f"split brain: {host} reports one without an override. {text}")
+        self.diverged.add(host)

@@ -8,11 +8,13 @@ from typing import assert_never
 
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.block import io_stall
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.ha import start_gate
 from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.owner.arbiter import FailedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.ha.position import PositionWriter
 from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, translation
 from checkpointd.primary.machine import events as e
@@ -20,6 +22,7 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.scheduler import NEVER, Fixed, OutputDriven
 from checkpointd.primary.send.sender import LATE_ACK_NS
 from checkpointd.primary.status import not_ready
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
@@ -29,7 +32,7 @@ from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS
 from tests.support.rigs.primary_machine import BASE, MS
 from tests.support.simulation.colo import ColoMode
 from tests.support.simulation.dirty_log import ARENA_PAGES, IDLE, LINK_RATE, RAM_PAGES
-from tests.support.simulation.event_loop import SECOND, TICK, Process, require
+from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, require
 from tests.support.simulation.host import FAULT, UUID, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.secondary import Epoch, Secondary
@@ -123,6 +126,9 @@ class Engine(Process):
         )
         if handed_over:
             host.pause(domain)
+        self._position = PositionWriter(self.term, self._store_position, lambda job: self.after(LATENCY, job))
+        if not domain.buffering:
+            self._position.unbuffered(self.machine.epoch)
         self.overrides: Mapping[str, str] = {}
         self.colo: ColoMode | None = None
         self.contact_ns = 0  # of the last reply
@@ -153,6 +159,10 @@ class Engine(Process):
         if self.colo:
             self._send(self.colo.tick())
         self._tick_machine()
+
+    def _store_position(self, position: EpochId) -> None:
+        if self._record.arbiter is ArbiterKind.CLUSTER and self.host.store.condition != "dead":
+            self.host.stored_position = position
 
     def _tick_machine(self) -> None:
         waiting_ns = self._waiting_ns
@@ -277,6 +287,7 @@ class Engine(Process):
             case m.HeartbeatAck():
                 self._peer_fitness, self._standby_ready = message.fitness, message.ready
                 self._peer_storage_responds = message.storage_responds
+                self._position.synced(message.synced_epoch, self.loop.now)
             case m.HelloAck():
                 same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
                 self._hello, self._hello_due_ns = replace(self._hello, resume=True), None
@@ -353,6 +364,8 @@ class Engine(Process):
             case e.SendHello(resume):
                 self._open(self._hello.session, resume=resume)
             case e.UnplugOutput():
+                if not domain.end:
+                    self._position.unbuffered(self.machine.epoch)
                 host.unblock(domain)
             case e.StoreHandover(epoch, fault):
                 require(
@@ -436,6 +449,7 @@ class Engine(Process):
         if step.oversized:
             self.loop.log(f"{self.host}: part {step.part} of an oversized epoch")
         pages = self.domain.dirty_log.take(step.max_pages or ARENA_PAGES, self.loop.now)
+        pages = pages or int(self.machine.acked_epoch is None and step.part == 0)  # no full sync is empty
         self._arenas[step.arena] = pages, None
         return e.Staged(step.arena, pages, left=self.domain.dirty_log.count(self.loop.now))
 

@@ -136,7 +136,7 @@ def explore(name: str, seed: int) -> World:
                 world.after(reloads.choice(PAUSES[:5]), partial(apply_all, world, change))
             if loads and loads.random() < LOAD_CHANGE_SHARE:
                 world.after(loads.choice(PAUSES[:5]), partial(world.apply, f"load {loads.choice(list(LOADS))}"))
-            _pause(world)
+            pause(world)
         world.apply("recover")
     return world
 
@@ -162,7 +162,8 @@ def draw(world: World) -> dict[str, object]:
     }
 
 
-def _pause(world: World) -> None:
+def pause(world: World) -> None:
+    """Run until the next fault is due."""
     if world.rng.random() < 0.5:  # most steps of the protocol take milliseconds, so aim at them
         steps = len(world.trace) + world.rng.randrange(1, 10)
         world.run(6, until=lambda: len(world.trace) >= steps)

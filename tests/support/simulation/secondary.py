@@ -12,6 +12,7 @@ from typing import NamedTuple, assert_never, cast
 
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.devices.block import io_stall
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
@@ -20,6 +21,7 @@ from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.secondary.colo.machine import ReplicaChanged, VmRequested
+from checkpointd.secondary.disk.backlog import SLOW_FLUSH
 from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
@@ -71,6 +73,7 @@ class Secondary(Process):
         self._heartbeat, self._heartbeat_ns = m.Heartbeat(0, 0, 0, 0, 0), 0  # the last one
         self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
         self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
+        self._epoch = EpochId(0, 0)  # of `_memory`
         self._journal_waits_ns: int | None = None  # since when a sync has waited for hung storage
         self._drop()  # the last process's replica
 
@@ -97,7 +100,11 @@ class Secondary(Process):
         )
 
     def _not_ready(self) -> Problem | None:
-        return self.machine.not_ready(None, self._agent_problem)
+        return self.machine.not_ready(None, lambda: self._agent_problem() or self._backlog_problem)
+
+    @property
+    def _backlog_problem(self) -> Problem | None:
+        return SLOW_FLUSH if self.host.is_slow else None
 
     def _agent_problem(self) -> Problem | None:
         return self.agent_contact.problem(UUID) if self.machine.arbiter.needs_agent else None
@@ -184,7 +191,7 @@ class Secondary(Process):
             case m.SwitchoverRequest():
                 if not self._vm.machine.delays_switchover(self.loop.now, preparing=self._vm.domain_wait > 0):
                     self.handle(ev.FitnessChanged(self.host.standby_fitness, self._heartbeat.fitness))
-                    self.handle(ev.SwitchoverRequested(self._agent_problem()))
+                    self.handle(ev.SwitchoverRequested(self._agent_problem(), self._backlog_problem))
 
     def _is_missing(self, epoch: int) -> bool:
         return self.machine.accepts_epochs and epoch > self.machine.session.acked and epoch not in self._received
@@ -224,7 +231,9 @@ class Secondary(Process):
                 ready = self.machine.state is SecondaryState.STANDBY and not self._not_ready()
                 fitness, dropped = self.host.standby_fitness, self.machine.session.dropped_epoch
                 ack = m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=fitness, dropped_epoch=dropped)
-                reply(replace(ack, storage_responds=self.host.storage_responds))
+                first, last = EpochId(self.machine.term, self.machine.session.first_epoch), self.host.journal_epoch
+                synced = last.number if last >= first else 0
+                reply(replace(ack, storage_responds=self.host.storage_responds, synced_epoch=synced))
             case ev.Alarm():  # only for the log
                 pass
             case ev.BeginSession():
@@ -289,7 +298,7 @@ class Secondary(Process):
         return ev.SessionOpened(hello.session)
 
     def _commit(self, epoch: int, memory: Data) -> None:
-        self._memory = memory
+        self._memory, self._epoch = memory, EpochId(self.machine.term, epoch)
         self.handle(ev.CommitDone(epoch, 0, (), 0))
 
     def _write_ahead(self, epoch: int) -> Iterator[float]:
@@ -309,6 +318,9 @@ class Secondary(Process):
 
     def _prepare_write(self, write: ev.RecordWrite) -> None:
         if isinstance(write, ev.StoreClaim):
+            if self.host.storage != "works":
+                self.post(ev.RecordFailed(write, "The volume cannot be synced.", self.loop.now))
+                return
             self.host.world.oracles.overridden |= self.machine.overridden and not write.complete
             self.sync_disks()
         self.record_thread.submit(lambda: self.post(self.store(write)))
@@ -321,8 +333,8 @@ class Secondary(Process):
             return ev.RecordFailed(write, str(error), self.loop.now, host.record)
 
     def sync_disks(self) -> None:
-        if self._memory is not None and self.has_volume_open:
-            self.host.disk = self._memory
+        if self._memory is not None and self.has_volume_open and self.host.disk != self._memory:
+            self.host.disk, self.host.journal_epoch = self._memory, self._epoch
 
     def _promote(self, term: int) -> Iterator[float]:
         if seconds := self._vm.domain_wait:
@@ -335,7 +347,7 @@ class Secondary(Process):
         if host.record.has_booted_since(term):
             self._memory = self.acked = None
             return ev.StartFailed("The guest has booted.", now, memory_lost=booted_meanwhile(NAME))
-        if host.start_fails or host.domain:
+        if host.start_fails or host.domain or host.storage != "works":
             return ev.StartFailed("The toolstack has failed.", now)
         if refusal := start_rules.may_start(host.record, StartAttempt(identity_of(info), [host.probe], True), None):
             return ev.StartFailed(str(refusal), now)

@@ -29,6 +29,8 @@ class World(EventLoop, ABC):
         super().__init__(seed)
         self.network, self.oracles = Network(self), Oracles(self)
         self.load = IDLE  # of the guest, on whichever host it runs
+        self.client_is_idle = False
+        self.has_guest_ended = False  # it has crashed or rebooted by itself, and has not booted since
 
     def start(self) -> None:
         """Switch the hosts on, boot the guest on the first one, and wait for protection."""
@@ -80,6 +82,8 @@ class World(EventLoop, ABC):
                 self.load = LOADS[name]
                 for each in self.hosts:
                     each.apply_load()
+            case ["client", "idle" | "active" as activity]:
+                self.client_is_idle = activity == "idle"
             case ["until-suspended", name]:
                 self.wait(lambda: (domain := host(name).domain) is not None and domain.suspended)
             case ["until", *event]:
@@ -119,6 +123,8 @@ class World(EventLoop, ABC):
                 host(name).uplink = condition == "up"
             case ["storage", name, "works" | "hangs" | "fails" as condition]:
                 host(name).storage, host(name).storage_since_ns = condition, self.now
+            case ["storage", name, "slow" | "fast" as speed]:
+                host(name).is_slow = speed == "slow"
             case ["toolstack", name, "works" | "fails" as condition]:
                 host(name).start_fails = condition == "fails"
             case ["memory", name, "free" | "full" as condition]:
@@ -148,10 +154,11 @@ class World(EventLoop, ABC):
     def repair(self) -> None:
         """End all faults."""
         self.network.repair()
+        self.client_is_idle = False
         for host in self.hosts:
             host.frozen.clear()
             host.start_fails, host.memory_full, host.store.condition = False, False, "works"
-            host.uplink, host.storage = True, "works"
+            host.uplink, host.storage, host.is_slow = True, "works", False
             if host.domain:
                 host.domain.damaged = False  # in place of the operator's check of its file systems
             host.power_on()

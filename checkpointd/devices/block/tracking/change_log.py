@@ -28,9 +28,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import dropwhile, repeat
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple, TypeVar
 
-from checkpointd.devices.block import geometry
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.statx import file_id
 from checkpointd.devices.block.tracking import baseline as bitmaps
@@ -40,11 +39,11 @@ from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.peer_bitmaps import FORMER_OWNER, SESSIONS_MAX, PeerBitmap, peer_of
 from checkpointd.devices.block.tracking.samples import DatedSamples, first_unverified_era, matching, renewed
 from checkpointd.devices.block.tracking.write_evidence import (
-    UNVERIFIED_MAX,
     ContentReport,
     ExtentSample,
     Integrity,
     Reading,
+    RecentWrite,
     Stamp,
     VolumeEvidence,
 )
@@ -58,6 +57,7 @@ FINGERPRINT_REGIONS: Final = 8  # most recently written regions in a fingerprint
 # s before each read of an era map that is in use. Between two calls of its writer, a flat one counts as overwritten.
 READ_DELAYS: Final = (0, 0.002, 0.02, 0.1)
 
+_Extent = TypeVar("_Extent", ExtentSample, RecentWrite)
 _COMPRESSED: Final = codec.EncodedAs(bytes, bitmaps.compress, bitmaps.decompress)
 
 
@@ -77,6 +77,7 @@ class ChangeRecord:
     # Bitmap of further regions that a resync copies after a crash. For containment they count as clean.
     unverified: Annotated[bytes, _COMPRESSED] = b""
     since: str = ""  # the session in which `dirty` was last cleared; "": it has all writes of the guest's history
+    since_epoch: int = 0  # the sync point of that session, if its standby has reported it; otherwise 0
     map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
     map_id: str = ""  # its file_id(), which a copy does not have
     map_format: EraMapFormat = EraMapFormat.FLAT
@@ -86,10 +87,7 @@ class ChangeRecord:
     fingerprint: tuple[ExtentSample, ...] = ()  # of the last stop or crash, newest first; valid while `closed`
     peer: str = FORMER_OWNER  # the standby that `points` and `dirty` follow
     peers: tuple[PeerBitmap, ...] = ()  # newest first
-    in_sync: bool = False  # `peer` has all writes but those whose output is still buffered
-    # The regions written since a crash while `in_sync`, until that peer has accepted a session. It has no sync point.
-    since_crash: PeerBitmap | None = None
-    crash_verified: bool = False  # a dated sample has matched after that crash
+    crash_peer: str = ""  # the standby when this host has crashed, until it has accepted a session
 
     @property
     def dated_samples(self) -> DatedSamples:
@@ -97,7 +95,7 @@ class ChangeRecord:
 
     def accepted_by(self, peer: str) -> ChangeRecord:
         """Return the record once `peer` has found its copy contained in this one."""
-        return replace(self, since_crash=None) if self.since_crash and self.since_crash.peer == peer else self
+        return replace(self, crash_peer="") if self.crash_peer == peer else self
 
     def all_bitmaps(self) -> tuple[PeerBitmap, ...]:
         """Return a copy of the record's own bitmap for its `peer`, followed by `peers`."""
@@ -143,8 +141,7 @@ class Changes(NamedTuple):
     def without_map(self) -> ChangeRecord:
         """Return the record with the map merged into all of its bitmaps."""
         record = replace(self.record, dirty=self.written(), peers=self.detached(self.record.peers))
-        since_crash = record.since_crash and self.detached([record.since_crash])[0]
-        return replace(record, since_crash=since_crash, in_sync=False, sample_eras=(), era=1, map_name="", map_id="")
+        return replace(record, sample_eras=(), era=1, map_name="", map_id="")
 
 
 @codec.serializable
@@ -204,7 +201,7 @@ class ChangeLog:
         found = {}
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
             found = {each[:2]: each.crc for each in write_evidence.sample(volume, extents)}
-        since, dirty, peers, crash, verified = "", None, [], ("", b""), False
+        since, dirty, peers, epochs, crash_peer = "", None, [], {}, ""
         with suppress(OSError, ValueError, state_file.NewerStateError):
             if record := self.load():
                 if read is None and self._is_open(record):
@@ -213,32 +210,14 @@ class ChangeLog:
                     changes = Changes(record, read()) if read else self._recovered(record, volume)
                     record, dirty = changes.record, changes.written()
                     peers = [(each.since, changes.baseline(each).dirty) for each in record.peers if each.since]
-                    if record.since_crash:
-                        crash = record.since_crash.peer, changes.baseline(record.since_crash).dirty
-                since, verified = record.since, record.crash_verified
+                epochs = {it.session: it.first for each in (*record.peers, record) for it in each.points}
+                since, crash_peer, epochs[record.since] = record.since, record.crash_peer, record.since_epoch
         readings = (
             Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))
             for offset, length in extents
         )
-        clean = [(name, tuple(at for at, _ in extents if _is_clean(bitmap, at))) for name, bitmap in (crash, *peers)]
-        return ContentReport(tuple(readings), since, tuple(clean[1:]), clean[0], verified)
-
-    def unverified_regions(self, volume: Path) -> tuple[ExtentSample, ...] | None:
-        """Return this disk's entry of UnverifiedRegions. It is empty unless the host has crashed while the standby was
-        in sync, and the guest has written nothing since. Changes and raises nothing.
-        """
-        with suppress(OSError, ValueError, state_file.NewerStateError):
-            if (record := self.load()) is None or self._is_open(record):
-                return ()
-            changes = self._recovered(record, volume)
-            if changes.record.since_crash is None or any(changes.baseline(changes.record.since_crash).dirty):
-                return ()
-            points, dirty = changes.baseline()
-            regions = bitmaps.resized(dirty if points else b"", bitmaps.region_count(geometry.measure(volume).size))
-            if len(regions) - regions.count(0) <= UNVERIFIED_MAX:
-                extents = ((number * REGION_BYTES, REGION_BYTES) for number, bit in enumerate(regions) if bit)
-                return tuple(write_evidence.sample(volume, extents))
-        return None
+        clean = ((name, tuple(at for at, _ in extents if _is_clean(bitmap, at))) for name, bitmap in peers)
+        return ContentReport(tuple(readings), since, tuple(clean), tuple(epochs.items()), crash_peer)
 
     def stored_changes(self, volume: Path) -> Changes | None:
         """Return the log of a volume without a running guest; None: start() and reopen() would drop its sync points.
@@ -345,18 +324,6 @@ class ChangeLog:
 
         self._update(era_file, following)
 
-    def set_in_sync(self, era_file: Path, *, in_sync: bool) -> None:
-        """Store whether the standby has all writes but those whose output is still buffered."""
-        self._update(era_file, lambda record: replace(record, in_sync=in_sync))
-
-    def end_sync(self) -> None:
-        """Clear `in_sync` for an engine that has ended with its output blocked, once the guest continues alone. Raises
-        no OSError: at worst, a crash of this host is then taken for a restore.
-        """
-        with suppress(OSError), self._ignoring_damage():
-            if (record := self.load()) and record.in_sync and (era_file := self.era_file(record)):
-                self.set_in_sync(era_file, in_sync=False)
-
     def extend(self, era_file: Path, points: SyncPoints) -> None:
         """Add epochs that the guest reaches in this run to the sync points. If their session is already there, only its
         last epoch changes.
@@ -371,7 +338,7 @@ class ChangeLog:
         """
 
         def advanced(record: ChangeRecord) -> ChangeRecord:
-            cleared = _cleared(record, _clean(size), points.session, era, samples)
+            cleared = _cleared(record, _clean(size), points, era, samples)
             peer = peer_of(points.session)
             others = record.bitmaps_except(peer)
             return replace(cleared, points=(points,), peer=peer, peers=others)
@@ -388,7 +355,7 @@ class ChangeLog:
             if not points or not points[0].first <= epoch <= points[0].last:
                 return record
             points[0] = points[0]._replace(first=epoch)
-            return replace(_cleared(record, dirty, session, era, samples), points=tuple(points))
+            return replace(_cleared(record, dirty, points[0], era, samples), points=tuple(points))
 
         self._update(era_file, narrowed)
 
@@ -467,9 +434,7 @@ class ChangeLog:
                 self._remove()
                 return None
             baseline = Changes(record, None).baseline()
-            self._store(
-                replace(record, dirty=baseline.dirty, unverified=b"", fingerprint=(), peers=(), since_crash=None)
-            )
+            self._store(replace(record, dirty=baseline.dirty, unverified=b"", fingerprint=(), peers=(), crash_peer=""))
             return baseline
 
     def mark(self, dirty: bytes) -> None:
@@ -574,11 +539,8 @@ class ChangeLog:
         if changes.eras is None or not _has_crashed(record, volume):
             return changes
         found = matching(volume, record.dated_samples)
-        whole = replace(changes.without_map(), fingerprint=tuple(found))
+        whole = replace(changes.without_map(), fingerprint=tuple(found), crash_peer=record.crash_peer or record.peer)
         era = first_unverified_era(found.values())
-        if record.in_sync:
-            since_crash = PeerBitmap(record.peer, (), bitmaps.compress(bytes(len(changes.eras))))
-            whole = replace(whole, since_crash=since_crash, crash_verified=era > 0)
         if not era:
             return Changes(replace(whole, points=(), peers=()), None)
         later = era_map.written_since(changes.eras, era)
@@ -619,7 +581,13 @@ class ChangeLog:
             if record is None:
                 return None
             whole = self._recovered(record, volume).without_map()
-            merged = replace(_new(volume), dirty=whole.dirty, since=record.since, since_crash=whole.since_crash)
+            merged = replace(
+                _new(volume),
+                dirty=whole.dirty,
+                since=whole.since,
+                since_epoch=whole.since_epoch,
+                crash_peer=whole.crash_peer,
+            )
             found = self._inspect(record, volume)
             if self._is_unchanged(record, volume, found):
                 if record.points and not whole.points:
@@ -705,9 +673,9 @@ def _has_crashed(record: ChangeRecord, volume: Path) -> bool:
     return record.map_name != "" and not record.closed and not is_accounted
 
 
-def _cleared(record: ChangeRecord, dirty: bytes, session: str, era: int, samples: DatedSamples) -> ChangeRecord:
+def _cleared(record: ChangeRecord, dirty: bytes, since: SyncPoints, era: int, samples: DatedSamples) -> ChangeRecord:
     sampled = replace(record, samples=tuple(samples), sample_eras=tuple(samples.values()))
-    return replace(sampled, dirty=dirty, unverified=b"", since=session, era=era)
+    return replace(sampled, dirty=dirty, unverified=b"", since=since.session, since_epoch=since.first, era=era)
 
 
 def _with(bitmap: bytes, more: bytes) -> bytes:
@@ -738,6 +706,6 @@ def _is_clean(dirty: bytes, offset: int) -> bool:
     return dirty.startswith(b"\0", offset // REGION_BYTES)
 
 
-def clean_samples(samples: Iterable[ExtentSample], dirty: bytes) -> tuple[ExtentSample, ...]:
+def clean_samples(samples: Iterable[_Extent], dirty: bytes) -> tuple[_Extent, ...]:
     """Return the samples whose regions are clean in a bitmap."""
     return tuple(each for each in samples if _is_clean(dirty, each.offset))

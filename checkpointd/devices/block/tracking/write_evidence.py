@@ -13,12 +13,13 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
+from checkpointd.devices.block.journal_superblock import EpochId
+from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.util.fs import open_fd
 from checkpointd.util.proc import machine_boot
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
 SAMPLE_MAX: Final = 16 << 10  # bytes of a sample that another host reads; the largest page of a common database
-UNVERIFIED_MAX: Final = 128  # regions of a disk that both hosts read before a boot; 2 s on a hard disk
 CONTENT_SAMPLES: Final = 64  # spread over a volume for its ContentId; half a second of seeks on a hard disk
 CONTENT_HEAD: Final = 2 << 20  # bytes; has the superblock of the first file system, which each mount changes
 
@@ -29,6 +30,15 @@ class ExtentSample(NamedTuple):
     offset: int  # bytes
     length: int  # bytes
     crc: int
+
+
+class RecentWrite(NamedTuple):
+    """An extent of a replica that its guest has changed."""
+
+    offset: int  # bytes
+    length: int  # bytes
+    before: int  # the checksum of an earlier content
+    after: int  # the checksum of the present one
 
 
 class Integrity(Enum):
@@ -45,13 +55,14 @@ class VolumeEvidence(NamedTuple):
     integrity: Integrity
     samples: tuple[ExtentSample, ...] = ()  # of acknowledged writes, newest first; later copies have or overwrite them
     sessions: tuple[str, ...] = ()  # in which the volume was synced (baseline.py): identifiers, or prefixes of them
-    # Of a replica: like `samples`, but including a secondary VM's writes, which the primary VM need not have made.
-    last_writes: tuple[ExtentSample, ...] = ()
+    recent_writes: tuple[RecentWrite, ...] = ()  # of a replica, newest first
+    point: SyncPoints | None = None  # of a replica: the last epoch that has changed a disk; None: not known
+    position: EpochId | None = None  # of a guest's own volume: see ha/position.py
 
     @property
     def extents(self) -> tuple[tuple[int, int], ...]:
-        """The offset and length of each sample of either kind, in bytes."""
-        return tuple(dict.fromkeys((each.offset, each.length) for each in (*self.samples, *self.last_writes)))
+        """The offset and length of each sample and recent write, in bytes."""
+        return tuple(dict.fromkeys(each[:2] for each in (*self.samples, *self.recent_writes)))
 
 
 NO_EVIDENCE: Final = VolumeEvidence(Integrity.UNKNOWN)
@@ -59,9 +70,6 @@ INTACT: Final = VolumeEvidence(Integrity.INTACT)
 MODIFIED: Final = VolumeEvidence(Integrity.MODIFIED)
 
 Extents: TypeAlias = Mapping[str, tuple[tuple[int, int], ...]]  # offsets and lengths in bytes, by disk
-# Checksums of the regions in which a crashed owner's volume may have been rolled back, by disk; None: there are more
-# than UNVERIFIED_MAX, or one is unreadable.
-UnverifiedRegions: TypeAlias = Mapping[str, tuple[tuple[int, int, int], ...] | None]  # as in ExtentSample
 
 
 class Reading(NamedTuple):
@@ -80,9 +88,8 @@ class ContentReport(NamedTuple):
     since: str = ""  # see ChangeRecord.since
     # Of the bitmap for each other peer: its `since`, and the offsets of the readings whose regions are clean in it.
     peers: tuple[tuple[str, tuple[int, ...]], ...] = ()
-    # Of ChangeRecord.since_crash: its peer, and the offsets of the readings whose regions are clean in it.
-    since_crash: tuple[str, tuple[int, ...]] = ("", ())
-    crash_verified: bool = False  # as in ChangeRecord
+    first_epochs: tuple[tuple[str, int], ...] = ()  # of each session that a bitmap covers; 0: not known
+    crash_peer: str = ""  # as in ChangeRecord
 
 
 class Stamp(NamedTuple):

@@ -29,7 +29,6 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, assert_never
@@ -38,7 +37,6 @@ from checkpointd.daemon import logs, paths
 from checkpointd.devices.block.capture.nbd_monitor import NbdMonitor
 from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.nbd_device import NbdDevices
-from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha.owner.arbiter import FailedOver, OwnerArbiter
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership
@@ -306,11 +304,6 @@ class EngineMonitor:
             return None
         if message := unplug.describe(result, self._uuid):
             log.warning("Domain %d: %s", self._domid, message)
-        if result is unplug.UnplugResult.UNPLUGGED:
-            with suppress(CheckpointdError):  # as in ChangeLog.end_sync()
-                records = OwnershipStore(paths.state_dir())
-                for volume in records.load(self._uuid).volumes:
-                    ChangeLog(records.host_dir, self._uuid, volume.disk).end_sync()
         return m.UnplugDone()
 
     def _poll_domain(self) -> m.DomainPolled:

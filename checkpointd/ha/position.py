@@ -1,0 +1,69 @@
+"""An owner's *position*: an epoch that a standby's disks must have reached, or they lack a confirmed write.
+
+A standby that was rolled back to a snapshot cannot detect that by itself. So the owner of a cluster's guest stores the
+last epoch that the standby has reported on its volumes. After a site failure, a standby that is behind leaves the
+guest to the owner. If it has booted the guest alone, the position keeps it from overwriting the owner's copy.
+
+A position only ever adds a refusal, so one that is missing or too low is harmless.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from checkpointd.daemon.units import SECOND
+from checkpointd.devices.block.journal_superblock import EpochId
+from checkpointd.ha.ownership import Ownership, VolumeContent, boots_from_disks
+from checkpointd.util.high_water import HighWaterMark
+
+INTERVAL: Final = SECOND  # ns between two writes; each flushes the state directory
+
+
+def store_position(host_dir: Path, uuid: str, position: EpochId) -> None:
+    """Replace a guest's position durably. Ignores I/O errors, which the probe of the state directory reports."""
+    _mark(host_dir, uuid).write(str(position.term), position.number, durable=True)
+
+
+def load_position(host_dir: Path, record: Ownership) -> EpochId | None:
+    """Return the position of this host's copy; None: it has none."""
+    term, number = _mark(host_dir, record.uuid).last()
+    return position_of(record, EpochId(int(term), number)) if term.isdecimal() else None
+
+
+def position_of(record: Ownership, stored: EpochId) -> EpochId | None:
+    """Return the stored position, unless the copy has since been discarded, or replaced by the standby's. Pure."""
+    is_own = any(each.content is VolumeContent.GUEST for each in record.volumes)
+    is_replaced = any(each.term == stored.term for each in boots_from_disks(record.generations))
+    return stored if is_own and not is_replaced else None
+
+
+def _mark(host_dir: Path, uuid: str) -> HighWaterMark:
+    return HighWaterMark(host_dir / "guests" / f"{uuid}.position")
+
+
+class PositionWriter:
+    """Advances the position during one term. Not thread-safe. Times are nanoseconds."""
+
+    def __init__(
+        self, term: int, store: Callable[[EpochId], None], run: Callable[[Callable[[], None]], object]
+    ) -> None:
+        """`run` executes calls in order on another thread, because `store` waits for storage."""
+        self._term, self._store, self._run = term, store, run
+        self._epoch = self._due = 0
+
+    def synced(self, epoch: int, now: int) -> None:
+        """Take HeartbeatAck.synced_epoch. A later heartbeat repeats an epoch that is not stored yet."""
+        if epoch > self._epoch and now >= self._due:
+            self._due = now + INTERVAL
+            self._advance(epoch)
+
+    def unbuffered(self, next_epoch: int) -> None:
+        """Record that output leaves without an ack. The standby is up to date again in `next_epoch` at the earliest."""
+        self._advance(next_epoch)
+
+    def _advance(self, epoch: int) -> None:
+        self._epoch = epoch
+        self._run(partial(self._store, EpochId(self._term, epoch)))

@@ -1,0 +1,269 @@
+"""Schedules whose faults become permanent (docs/design/testing.md, "Permanent faults"), after the liveness mode of
+TigerBeetle's simulator.
+
+The oracle reads the injected faults, the client's replies, the copies of the guest, the hosts' stable storage and
+etcd's record, and no state machine. If a working host has every confirmed write, the guest must serve.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from functools import partial
+
+from tests.support.simulation.cluster import Cluster, ClusterHost
+from tests.support.simulation.event_loop import SECOND, TICK, require
+from tests.support.simulation.host import Host
+from tests.support.simulation.pair import Pair, PairHost
+from tests.support.simulation.schedules import MODES, PAUSES, Fault, apply_all, draw, pause
+from tests.support.simulation.world import World
+
+BOUND = 120  # s until the guest must serve. A poweroff takes up to 60 of them, and a hung disk 15
+FAULTS_MAX = 4  # in one schedule; with more, few would leave a working host
+STABLE = 3  # s for which the guest must then serve
+DISTURBANCE_NS = 20 * SECOND  # for which a fault can still cause the removal of a standby; a hung disk takes 15 s
+
+
+class Excuse(Enum):
+    """Why safety forbids a start from a copy that happens to have every confirmed write."""
+
+    OUTDATED = "The owner has continued without this copy, and cannot send its disks. It may have confirmed writes."
+    NO_ARBITER = "Without a quorum or a fence, the other host may be running the guest."
+    ONE_OF_A_PAIR = "A host of a pair that has lost its memory cannot tell what the other has done since."
+    UNRESOLVED_HANDOVER = "The other host may have run the guest after a switchover, and does not reply."
+
+
+# A schedule begins with one of these: during a hold-down, with a slow standby, or with neither.
+BEGINNINGS = ("storage a hangs; wait 5; storage a works; recover", "storage b slow", "", "")
+_SITE_FAILURE = "cut {running} - all replication; wait {instant}; power-off a; power-off b; {third}; reconnect a - all"
+_RETURN = "reconnect b - all; power-on {host}; wait {seconds}"
+SHARED = (
+    Fault(5, "power-off {host}", "power-on {host}"),
+    Fault(6, f"{_SITE_FAILURE}; {_RETURN}", "power-on a; power-on b"),
+    Fault(3, f"{_SITE_FAILURE}; toolstack {{host}} fails; {_RETURN}; power-on a; power-on b"),
+    Fault(3, f"{_SITE_FAILURE}; storage {{host}} fails; {_RETURN}; power-on a; power-on b"),
+    Fault(4, "storage {running} fails", "storage {running} works"),
+    Fault(3, "storage {running} hangs", "storage {running} works"),
+    Fault(1, "storage {host} fails", "storage {host} works"),
+    Fault(1, "storage {host} hangs", "storage {host} works"),
+    Fault(4, "storage {host} slow", "storage {host} fast"),
+    Fault(2, "storage {running} hangs; wait 5; storage {running} works; recover"),
+    Fault(3, "uplink {running} down", "uplink {running} up"),
+    Fault(2, "toolstack {host} fails", "toolstack {host} works"),
+    Fault(1, "state-dir {host} dead", "state-dir {host} works"),
+    Fault(2, "cut {host} - all", "reconnect {host} - all"),
+    Fault(1, "cut {host} - all replication", "reconnect {host} - all replication"),
+    Fault(1, "kill {host} secondary"),
+    Fault(1, "kill {running} engine"),
+    Fault(3, "client idle; wait 1; kill {running} engine; wait {instant}; power-off {running}", "client active"),
+    Fault(1, "guest {running} reboot"),
+)
+FAULTS = {
+    "pair": (*SHARED, Fault(2, "switchover {running}"), Fault(1, "fence-of {host} fails", "fence-of {host} works")),
+    "cluster": (
+        *SHARED,
+        Fault(2, "switchover-to {host}"),
+        Fault(1, "guest {running} crash"),
+        Fault(1, "drain {host}", "undrain {host}"),
+        Fault(1, "quorum lost", "quorum regained"),
+        Fault(2, "shut-down {host}", "power-on {host}"),
+        Fault(
+            5,
+            "client {client}; shut-down {host}; wait {instant}; shut-down a; shut-down b; shut-down c; wait 15; "
+            "power-on {host}",
+            "power-on a; power-on b; power-on c",
+        ),
+        Fault(
+            4,
+            "snapshot a; snapshot b; snapshot c; wait {seconds}; power-off a; power-off b; power-off c; "
+            "roll-back a; roll-back b; roll-back c; power-on {host}; wait {seconds}",
+            "power-on a; power-on b; power-on c",
+        ),
+        Fault(
+            3,
+            "quorum lost; power-off {other}; wait 3; force-standalone {running}; wait {seconds}; quorum regained; "
+            "wait 9; kill {running} agent",
+            "start-agent {running}",
+        ),
+        Fault(
+            2,
+            "quorum lost; power-off a; power-off b; power-off c; power-on {host}; wait 3; force-standalone {host}; "
+            "force-failover {host}; wait {seconds}; quorum regained",
+        ),
+    ),
+}
+
+
+def explore(mode: str, seed: int) -> tuple[World, str]:
+    """Apply random faults, make those permanent that are present at a random moment, and check the outcome. Then repair
+    them, and wait for protection. Returns the world and the outcome. Raises as schedules.explore() does.
+    """
+    world = MODES[mode].create(seed)
+    rng, faults, repairs = world.rng, FAULTS[mode], []
+    with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation liveness {mode} {seed}"):
+        apply_all(world, "on-peer-loss fence" if isinstance(world, Pair) else "")
+        apply_all(world, rng.choice(BEGINNINGS))
+        oracle = LivenessOracle(world)
+        for fault in rng.choices(faults, [fault.weight for fault in faults], k=rng.randint(1, FAULTS_MAX)):
+            fields = draw(world) | {
+                "instant": rng.choice((0, 0.1, 0.5, 1, 3)),
+                "client": rng.choice(("idle", "active")),
+                "third": "power-off c" if isinstance(world, Cluster) else "wait 0",
+            }
+            apply_all(world, fault.commands.format_map(fields))
+            repairs.append(repair := [fault.repair.format_map(fields)])
+            world.after(rng.choice(PAUSES[2:]) * rng.choice((1, 3, 10)), partial(_repair, world, repair))
+            pause(world)
+        for repair in repairs:
+            repair.clear()
+        outcome = oracle.check()
+        world.apply("recover")
+    return world, outcome
+
+
+def _repair(world: World, commands: list[str]) -> None:
+    apply_all(world, "; ".join(commands))
+
+
+class LivenessOracle:
+    """Create it before the first fault."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._disturbed_ns = -DISTURBANCE_NS  # when the owner last had a reason to continue without its standby
+        self._standbys: list[Host] = []  # the hosts that could take over at the last sample
+        self._dropped: list[Host] = []  # those that have lost that ability without such a reason
+        self._sample()
+
+    def check(self) -> str:
+        """Run without further faults or repairs. Return "serves", "no current copy" or the name of an Excuse."""
+        world, start = self._world, len(self._world.history)
+        world.publish("the faults are permanent")
+        world.apply("client active")
+        for host in world.hosts:
+            if isinstance(host, ClusterHost):
+                host.start_agent()  # as systemd does
+        copies = {host: host.disk for host in world.hosts}
+        memories = [host for host in world.hosts if self._has_memory(host) and self._can_run(host)]
+        serves = self._await_service()
+        working = [host for host in world.hosts if self._can_run(host)]
+        if any(entry.endswith("guest boots") for entry in world.history[start:]):
+            lost = [host for host in memories if host in working and not self._excuse(host, had_memory=True)]
+            require(not lost, f"liveness: the guest has booted, although {lost} had its memory")
+        if serves:
+            return "serves"
+        is_current = world.oracles.is_current
+        excuses = {host: self._excuse(host) for host in working if is_current(host.disk) or is_current(copies[host])}
+        for host, excuse in excuses.items():
+            require(excuse, f"liveness: the guest does not serve, although {host} works and has every confirmed write")
+        return next((excuse.name for excuse in excuses.values() if excuse), "no current copy")
+
+    def _await_service(self) -> bool:
+        world, served = self._world, 0
+        for _ in range(BOUND + STABLE):
+            for host in world.hosts:
+                # In a pair, no daemon boots a guest. `xl create` is no override.
+                if isinstance(host, PairHost) and host.record.volumes and not host.start_fails:
+                    is_promoting = host.secondary is not None and host.secondary.acked is not None
+                    if host.powered and not (host.domain or is_promoting) and host.check_boot() is None:
+                        host.create_domain()
+            serving = world.serving(1)
+            served = served + 1 if serving and not any(map(_is_shutting_down, serving)) else 0
+            if served == STABLE:
+                return True
+        return False
+
+    # ------------------------------------------------------------ hosts and their copies
+
+    def _is_up(self, host: Host) -> bool:
+        """Return whether a host can read its disks, store its state, and reach the others."""
+        is_cut = all(self._is_cut(host, other) for other in self._world.hosts if other is not host)
+        has_storage = host.storage == host.store.condition == "works"
+        return host.powered and has_storage and not (_is_shutting_down(host) or (is_cut and not _has_arbiter(host)))
+
+    def _can_run(self, host: Host) -> bool:
+        return self._is_up(host) and host.uplink and (host.domain is not None or not host.start_fails)
+
+    def _is_cut(self, host: Host, other: Host) -> bool:
+        return not self._world.network.connects("replication", host.name, other.name)
+
+    def _has_memory(self, host: Host) -> bool:
+        if domain := host.domain:
+            return not domain.damaged and self._world.oracles.is_current(domain.memory)
+        runs = any(each.domain or each.rebooting for each in self._world.hosts)  # it may just be ending
+        is_current = host.secondary is not None and self._world.oracles.is_current(host.secondary.acked)
+        return is_current and not runs and not self._world.has_guest_ended
+
+    def _excuse(self, host: Host, *, had_memory: bool = False) -> Excuse | None:
+        if not _has_arbiter(host):
+            return Excuse.NO_ARBITER
+        if isinstance(host, PairHost):
+            return self._excuse_in_pair(host, had_memory=had_memory)
+        assert isinstance(host, ClusterHost)
+        record = host.world.etcd.record
+        owner = next(each for each in host.world.hosts if each.id == record.owner)
+        if host is owner or host in self._standbys or host in self._dropped:
+            return None
+        can_send = self._is_up(owner) and _has_arbiter(owner) and not self._is_cut(host, owner)
+        return None if can_send and host.world.oracles.is_current(owner.disk) else Excuse.OUTDATED
+
+    def _excuse_in_pair(self, host: PairHost, *, had_memory: bool) -> Excuse | None:
+        other = host.other
+        replies = other.powered and not self._is_cut(host, other)
+        if host.domain and host.domain.handover and not (replies and self._is_up(other)):
+            return Excuse.UNRESOLVED_HANDOVER
+        if had_memory or self._has_memory(host) or host in self._dropped:
+            return None
+        is_owner = host.record.is_owner and host.record.term >= other.record.term
+        if is_owner and (replies or not host.record.replicated):
+            return None
+        return Excuse.OUTDATED if replies else Excuse.ONE_OF_A_PAIR
+
+    # ------------------------------------------------------------ the loss of a standby
+
+    def _sample(self) -> None:
+        world = self._world
+        world.after(TICK / 10, self._sample)
+        if self._is_disturbed():
+            self._disturbed_ns = world.now
+        standbys = [host for host in world.hosts if host.promotable_replica() is not None]
+        for host in self._standbys:
+            has_taken_over = host.store.durable.is_owner or (host.secondary and host.secondary.acked)
+            if host not in standbys and not has_taken_over and world.now - self._disturbed_ns > DISTURBANCE_NS:
+                world.log(f"{host} can no longer take over, and nothing has required that")
+                self._dropped.append(host)
+        self._standbys = standbys
+        self._dropped = [host for host in self._dropped if host not in standbys and world.oracles.is_current(host.disk)]
+
+    def _is_disturbed(self) -> bool:
+        """Return whether the owner has a reason to continue without its standby. The death of its engine is none while
+        no client waits, and neither is the poweroff of all hosts.
+        """
+        world = self._world
+        owner = next((host for host in world.hosts if host.domain or host.rebooting), None)
+        if world.network.cut or world.has_guest_ended or any(each.is_kept_off for each in world.hosts):
+            return True
+        if owner and (owner.rebooting or (owner.domain and owner.domain.buffer and not owner.engine)):
+            return True
+        for host in world.hosts:
+            is_fit = host.storage == host.store.condition == "works" and host.uplink and not host.is_slow
+            if host in self._standbys and not (is_fit and host.secondary):
+                return True
+        if isinstance(world, Cluster):
+            is_drained = any(host.after_boot.drain for host in world.etcd.hosts.values())
+            up = [host for host in world.hosts if host.powered]
+            is_last_shutdown = all(map(_is_shutting_down, up)) or not any(map(_is_shutting_down, up))
+            return bool(world.etcd.spec.move_to) or is_drained or not world.etcd.quorum or not is_last_shutdown
+        return False
+
+
+def _is_shutting_down(host: Host) -> bool:
+    return isinstance(host, ClusterHost) and host.poweroff_announced
+
+
+def _has_arbiter(host: Host) -> bool:
+    """Return whether a host has a quorum, or can fence or query its peer."""
+    if isinstance(host, ClusterHost):
+        return host.can_write_etcd()
+    assert isinstance(host, PairHost)
+    is_reachable = host.other.powered and host.world.network.connects("replication", host.name, host.other.name)
+    return is_reachable or host.other.switch.condition == "works"
