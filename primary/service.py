@@ -57,7 +57,6 @@ from checkpointd.primary.sync_driver import SyncDriver
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, NativeError, OwnershipError, StateError
 from checkpointd.util.event_queue import EventQueue
 from checkpointd.util.fitness import OK, Condition
@@ -187,7 +186,7 @@ class PrimaryService:
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
             disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
-            if stored.arbiter is ArbiterKind.CLUSTER:  # the secondary of a pair boots no guest by itself
+            if stored.needs_position:
                 store = partial(store_position, record.store.host_dir, stored.uuid)
                 self._position = PositionWriter(stored.term, store, thread.submit)
                 if not domain.output.stats().buffering:

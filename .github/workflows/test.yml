@@ -1,4 +1,5 @@
-# Runs the README's commands on minimal Debian systems and in default containers, and searches for races each night.
+# Runs the README's commands on minimal Debian systems and in default containers. Each night, it also searches for
+# races, and runs the simulations with fresh seeds.
 name: Test
 
 on:
@@ -39,6 +40,22 @@ jobs:
       - run: deploy/test
       - run: deploy/test --all --jitter
         if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+
+  simulations:
+    name: Simulations with fresh seeds
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: debian:13
+      options: --privileged --init
+    steps:
+      - name: Install git
+        run: apt-get -q update && apt-get -q install -y --no-install-recommends ca-certificates git
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: deploy/test --campaign tests/campaign/test_models.py --minutes 20 --seed "$(date +%s)"
 
   unprivileged:
     name: ${{ matrix.name }}, without privileges

@@ -320,6 +320,11 @@ class Ownership:
         return self.arbiter is ArbiterKind.PAIR
 
     @property
+    def needs_position(self) -> bool:
+        """Whether the standby may boot the guest from its disks (position.py). In a pair, only an operator does."""
+        return self.arbiter is ArbiterKind.CLUSTER
+
+    @property
     def never_ran(self) -> bool:
         """Whether a failover has made this host the owner, and the guest has not run here since."""
         failover = self.failover

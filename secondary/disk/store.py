@@ -234,8 +234,8 @@ class DiskStore:
     @property
     def stored(self) -> StoredDiskState:
         """What stored_state() would return without the pending writes."""
-        samples, before = self._volumes.samples, self._volumes.before_images
-        return StoredDiskState(self.state, self.synced, self.time, self.undo, self.mismatch, samples, self.name, before)
+        stored = StoredDiskState(self.state, self.synced, self.time, self.undo, self.mismatch, self._volumes.samples)
+        return stored._replace(name=self.name, before_images=self._volumes.before_images)
 
     @property
     def fill(self) -> float:

@@ -57,7 +57,8 @@ def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | 
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
     samples = reduce(VolumeFingerprint.after, (batch.writes for batch in batches), samples_of(superblock))
     before = before_images_of(superblock).replaced_by(writes, volumes)
-    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, superblock.store, before, writes)
+    stored = StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store)
+    return stored._replace(before_images=before, unapplied=writes)
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:

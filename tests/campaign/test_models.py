@@ -18,7 +18,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.campaign.runs import Run
-from tests.support.simulation import planned_work
+from tests.support.simulation import liveness, planned_work
 from tests.support.simulation.promise import check_round
 from tests.support.simulation.schedules import MODES, explore
 
@@ -70,6 +70,14 @@ def test_random_schedules_violate_nothing(mode: str) -> None:
                 run.counts[f"In the {mode}"].update(
                     promotions=events["guest resumes from the replica"], boots=events["guest boots"]
                 )
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_guest_serves_despite_permanent_faults(mode: str) -> None:
+    with Run(f"simulated-liveness-{mode}") as run:
+        for seed in run.rounds(itertools.count(run.options.seed)):
+            with run.round(seed):
+                run.counts[f"In the {mode}"][liveness.explore(mode, seed)[1].lower().replace("_", " ")] += 1
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -222,7 +222,7 @@ def test_stop_and_drain_with_fault_at_each_step_loses_nothing(fault: str) -> Non
 @pytest.mark.parametrize(
     ("plant", "commands"),
     [
-        (bugs.keep_the_permit_of_a_stopped_guest, f"{STOP}; cut a - all; xl-create a"),
+        (bugs.keep_the_permit_of_a_stopped_guest, f"{STOP}; cut a - all etcd agents; xl-create a"),
         (
             bugs.take_any_generation_for_the_final_one,
             f"{STOP}; power-off b; power-off c; start-guest; wait 5; {STOP}; power-on b; wait 10; power-off a",

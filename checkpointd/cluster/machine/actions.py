@@ -8,7 +8,7 @@ be killed at any point of it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TypeAlias
 
 from checkpointd.cluster.reports import HostReport
@@ -171,6 +171,7 @@ class StartSwitchover:
     """Have the engine take the last epoch and send HANDOVER. Completes once it has done so, or has failed."""
 
     uuid: str
+    _: KW_ONLY
     renews_device_model: bool = False  # its only purpose; for the log
     urgent: bool = False  # as in requests.Switchover
 

@@ -37,6 +37,7 @@ from checkpointd.cluster.reports import (
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha.containment import is_ahead
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import CRASHES, EndReason
@@ -336,8 +337,10 @@ class _GuestStep:
         forced = [each.record for each in stored if _is_forced(each, self.record)]
         if self._obstacle or len(forced) != 1 or forced[0].term <= self.record.term:
             return None
-        has_rival = any(each.is_serving for host, each in reports.items() if host != forced[0].owner)
-        action = a.CompareAndSwap(self.uuid, self.record, forced[0])
+        record, owner = self.record, reports.get(self.record.owner, NO_REPORT)
+        was_promoted = record.cause in _PROMOTIONS and record.term > forced[0].term - OVERRIDE_TERM_STEP
+        has_rival = record.owner != forced[0].owner and (owner.is_serving or (was_promoted and not owner.never_ran))
+        action = a.CompareAndSwap(self.uuid, record, forced[0])
         return action if not has_rival and _is_due(self.memory, action, self.now) else None
 
     def _follow_record(self) -> a.Action | None:
@@ -730,11 +733,11 @@ class _GuestStep:
         if spec != self.spec:
             return self._write_spec(spec)
         self.in_term.failed_boot = None
-        if self._gives_up_boot():
+        if self._must_move_to_boot():
             return self._compare_and_swap(self.view.host, None, Cause.STOP)
         return self._drop_replica() or a.BootGuest(self.uuid, self.spec)
 
-    def _gives_up_boot(self) -> bool:
+    def _must_move_to_boot(self) -> bool:
         """Return whether the guest is to move as a stopped guest, because its boots keep failing on this host."""
         memory, (_, retry) = self.memory, self.in_term.retries.get(a.BootGuest, (None, Backoff()))
         if retry.problem is None or self.spec.change or not self._has_lasted_with_quorum("boot fails", PEER_GRACE):

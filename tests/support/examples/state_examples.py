@@ -74,8 +74,7 @@ _CHANGES = change_log.ChangeRecord(
     samples=(ExtentSample(0, 4096, 9),),
     sample_eras=(1,),
     peers=_PEERS,
-    since_crash=PeerBitmap("c" * 16, (), b"compressed"),
-    crash_verified=True,
+    crash_peer="c" * 16,
 )
 _SESSIONS = baselines._SessionsFile(
     "store",

@@ -29,7 +29,7 @@ from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util.fitness import FIT, Fault, Resource
-from tests.support.simulation import secondary
+from tests.support.simulation import host, secondary
 from tests.support.simulation.cluster import ClusterHost
 from tests.support.simulation.etcd import Etcd
 from tests.support.simulation.host import FAULT, UNREACHABLE
@@ -279,6 +279,60 @@ def yield_to_an_unfit_standby(patch: pytest.MonkeyPatch) -> None:
 
 def forget_the_last_yield(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ownership, "yield_since_boot", lambda *_: None)
+
+
+# -------------------------------------------------------------------- under permanent faults
+
+
+def ignore_the_owners_position(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(host, "position_of", lambda *_: None)
+
+
+def leave_an_override_unpublished(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Step, "_publish_override", lambda _: None)
+
+
+def retry_a_failing_boot_forever(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Step, "_must_move_to_boot", lambda _: False)
+
+
+def hold_down_a_guest_that_cannot_serve(patch: pytest.MonkeyPatch) -> None:
+    original = YieldPolicy._is_held_down
+
+    def is_held_down(self: YieldPolicy, fault: Fault, now: int) -> bool:
+        with patch.context() as inner:
+            inner.setattr(YieldPolicy, "cannot_serve", False)
+            return original(self, fault, now)
+
+    patch.setattr(YieldPolicy, "_is_held_down", is_held_down)
+
+
+def never_yield_to_a_slow_standby(patch: pytest.MonkeyPatch) -> None:
+    original = Switchover.answered
+    patch.setattr(Switchover, "answered", lambda self, problem, *more: original(self, problem and FAULT, *more))
+
+
+def clear_the_up_to_date_flag_at_a_shutdown(patch: pytest.MonkeyPatch) -> None:
+    original = SecondaryMachine._invalidate
+    patch.setattr(
+        SecondaryMachine,
+        "_invalidate",
+        lambda self, reason, **options: original(self, reason, **{**options, "has_last_writes": False}),
+    )
+
+
+def remove_the_standby_when_the_engine_dies(patch: pytest.MonkeyPatch) -> None:
+    original = Step._start_engine
+
+    def start_engine(self: Any, standby: str) -> actions.Action | None:
+        is_removed = self.local.output_blocked and not self.obstacle
+        return self._standby_failed(standby, FAULT) if is_removed else original(self, standby)
+
+    patch.setattr(Step, "_start_engine", start_engine)
+
+
+def trust_an_unsynced_intent(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(host.Store, "sync", lambda _: None)
 
 
 # -------------------------------------------------------------------- planned work

@@ -227,7 +227,7 @@ class LivenessOracle:
             self._disturbed_ns = world.now
         standbys = [host for host in world.hosts if host.promotable_replica() is not None]
         for host in self._standbys:
-            has_taken_over = host.store.durable.is_owner or (host.secondary and host.secondary.acked)
+            has_taken_over = host.store.durable.is_owner or host.store.durable.has_claim
             if host not in standbys and not has_taken_over and world.now - self._disturbed_ns > DISTURBANCE_NS:
                 world.log(f"{host} can no longer take over, and nothing has required that")
                 self._dropped.append(host)

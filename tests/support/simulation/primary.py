@@ -22,7 +22,6 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.scheduler import NEVER, Fixed, OutputDriven
 from checkpointd.primary.send.sender import LATE_ACK_NS
 from checkpointd.primary.status import not_ready
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
@@ -41,7 +40,7 @@ from tests.support.simulation.secondary import Epoch, Secondary
 POLICY = replace(
     BASE,
     interval=Fixed(round(0.9 * TICK * SECOND)),
-    hold_down_ns=60 * SECOND,
+    hold_down_ns=300 * SECOND,  # the default
     arena_pages=ARENA_PAGES,
     ram_pages=RAM_PAGES,
 )
@@ -161,7 +160,7 @@ class Engine(Process):
         self._tick_machine()
 
     def _store_position(self, position: EpochId) -> None:
-        if self._record.arbiter is ArbiterKind.CLUSTER and self.host.store.condition != "dead":
+        if self._record.needs_position and self.host.store.condition != "dead":
             self.host.stored_position = position
 
     def _tick_machine(self) -> None:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tests.support.simulation.event_loop import SECOND, TICK, require
-from tests.support.simulation.host import Host
+from tests.support.simulation.host import HANG_NS, Host
 from tests.support.simulation.pair import PairHost
 from tests.support.simulation.primary import POLICY
 from tests.support.simulation.schedules import MODES, Fault, apply_all, draw
@@ -78,6 +78,7 @@ class MoveOracle:
         self._world = world
         self._owner = world.hosts[0]
         self._fault_ns = dict.fromkeys(world.hosts, 0)  # when each was last unfit, or unresponsive
+        self._outage_ns = dict.fromkeys(world.hosts, -RECENT_NS)  # when each last had a fault that stops a guest
         self._fit_ns = dict.fromkeys(world.hosts, world.now)
         self._handover: _Yield | None = None  # by the present owner
         self._last: _Yield | None = None  # that has brought the guest to it
@@ -92,6 +93,9 @@ class MoveOracle:
             is_cut = any(channel == "replication" and host.name in ends for channel, *ends in world.network.cut)
             if failed or is_cut or "engine" in host.frozen or not host.powered:
                 self._fault_ns[host] = world.now
+            has_failed_disk = host.storage == "fails" or host.storage_has_hung_for(HANG_NS / SECOND)
+            if has_failed_disk or (host.domain and host.domain.damaged) or not host.uplink:
+                self._outage_ns[host] = world.now
             if not failed:
                 self._fit_ns[host] = world.now
 
@@ -115,7 +119,8 @@ class MoveOracle:
         assert owner.domain.handover is not None
         fault = owner.domain.handover.fault
         self._handover = this = _Yield(now, fault is not None and fault.resource == "storage")
-        if last and (last.for_storage or not this.for_storage):  # the exception in docs/design/switchover.md
+        can_serve = now - self._outage_ns[owner] >= RECENT_NS
+        if last and can_serve and (last.for_storage or not this.for_storage):  # see docs/design/switchover.md
             require(now - last.time_ns >= HOLD_DOWN_NS, f"hold-down: {owner} yields too soon after the last move")
 
     def _on_start(self, host: Host) -> None:

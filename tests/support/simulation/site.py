@@ -144,6 +144,8 @@ def discard(host: ClusterHost) -> None:
     host.world.publish(f"operator: discard {host}")
     host.update(lambda old: (old.left_cluster() if old.is_owner else old).discarded())
     host.world.oracles.diverged.discard(host)
+    for each in host.world.hosts:  # the command notifies the owner
+        each.update(lambda old: replace(old, conflict=None))
 
 
 # -------------------------------------------------------------------- overrides

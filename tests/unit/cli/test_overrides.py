@@ -73,7 +73,7 @@ class Shell(OwnedHost):
             requests.Failover: partial(handle, "failover"),
             requests.Evict: partial(handle, "evict"),
             requests.Standalone: partial(handle, "standalone"),
-            requests.Switchover: partial(handle, "switchover", WEB),
+            requests.Switchover: lambda urgent: handle("switchover", WEB),
         }
         server = self._stack.enter_context(ControlServer(self.state_dir, f"{role}-1", handlers))
         self.register(role, str(server.path))

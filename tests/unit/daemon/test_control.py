@@ -48,7 +48,7 @@ def greet(name: str, *, loud: bool = False) -> dict[str, Any]:
 
 HANDLERS: Handlers = {
     Greet: greet,
-    requests.Switchover: refuse,
+    requests.Switchover: lambda urgent: refuse(),
     requests.Resize: lambda: 1 // 0,
     requests.Metrics: lambda: "x" * 1_000_000,
 }

@@ -219,7 +219,7 @@ def test_unassign_on_the_owner_lets_no_older_copy_boot(host: Host, volumes: list
     for name in volumes:
         ownership_overrides.unassign(host.guest, host.state_dir / name)
     host.image.write_bytes(b"w" * SIZE)  # no data of a blank volume is missing from the older copy
-    found = OverwriteCheck(host.records, Mock(creates_volumes=False), WEB).probe_for_boot(None, {})
+    found = OverwriteCheck(host.records, Mock(creates_volumes=False), WEB).probe_for_boot(None)
     assert compare(host.record, found, older, {}).reason in (Reason.NEWER, Reason.NO_RECORD)
 
 

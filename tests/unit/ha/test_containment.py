@@ -7,6 +7,8 @@ from itertools import product
 
 import pytest
 
+from checkpointd.devices.block.journal_superblock import EpochId
+from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import (
     MODIFIED,
     NO_EVIDENCE,
@@ -14,6 +16,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
     ExtentSample,
     Integrity,
     Reading,
+    RecentWrite,
     VolumeEvidence,
 )
 from checkpointd.ha import start_rules
@@ -24,7 +27,7 @@ from tests.support.examples.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SAMPLE = ExtentSample(4096, 512, crc=7)
-EVIDENCE = VolumeEvidence(Integrity.INTACT, (SAMPLE,), ("ours",), (SAMPLE,))
+EVIDENCE = VolumeEvidence(Integrity.INTACT, (SAMPLE,), ("ours",), (RecentWrite(4096, 512, before=6, after=7),))
 DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=EVIDENCE)
 ENTRY = VolumeRecord(DISK.path, DISK.identity, VolumeContent.REPLICA, DISK.disk)
 RECORD = Ownership(WEB, 1, copy=Copy.STALE, generations=("a", "b"), domain="domain", volumes=(ENTRY,))
@@ -40,9 +43,9 @@ def after_third_host(since: str, *clean: int) -> dict[str, ContentReport]:
     return {"xvda": read(8, since="third-1")["xvda"]._replace(peers=((since, clean),))}
 
 
-def after_crash(crc: int, peer: str, *unwritten: int) -> dict[str, ContentReport]:
-    """The sample's region is dirty, and the source has crashed while `peer` was in sync."""
-    return {"xvda": read(crc, written=True)["xvda"]._replace(since_crash=(peer, unwritten))}
+def after_crash(crc: int, peer: str) -> dict[str, ContentReport]:
+    """The sample's region is dirty, and the source has crashed while `peer` was its standby."""
+    return {"xvda": read(crc, written=True)["xvda"]._replace(crash_peer=peer)}
 
 
 def labelled(content: VolumeContent) -> Ownership:
@@ -67,7 +70,6 @@ VOLUMES = {
     "intact": (DISK, CONTAINED),
     "journal missing or corrupt": (replace(DISK, evidence=NO_EVIDENCE), UNKNOWN),
     "journal or volume stale": (replace(DISK, evidence=MODIFIED), DIVERGED),
-    "differs from a crashed source": (replace(DISK, differs_after_crash=True), UNKNOWN),
     "replaced": (replace(DISK, identity="LVM-2"), DIVERGED),
 }
 SOURCES = {
@@ -85,15 +87,10 @@ CONTENTS = {
     "overwritten before a third host's sync": (after_third_host("ours-1"), CONTAINED),
     "clean only for a fourth host": (after_third_host("fourth-1", 4096), CONTAINED),
     "stale, and synced with a third host": (after_third_host("ours-1", 4096), DIVERGED),
-    "equal after a crash": (after_crash(7, "ours", 4096), CONTAINED),
-    "equal in a region that was written since a crash": (after_crash(7, "ours"), CONTAINED),
-    "overwritten since a crash that a dated sample has verified": (
-        {"xvda": after_crash(8, "ours")["xvda"]._replace(crash_verified=True)},
-        CONTAINED,
-    ),
-    "entirely overwritten since a crash": (after_crash(8, "ours"), UNKNOWN),
-    "overwritten before a crash with another standby": (after_crash(8, "third", 4096), CONTAINED),
-    "different after a crash": (after_crash(8, "ours", 4096), UNKNOWN),
+    "equal after a crash": (after_crash(7, "ours"), CONTAINED),
+    "different after a crash": (after_crash(8, "ours"), CONTAINED),
+    "earlier content after a crash with another standby": (after_crash(6, "third"), CONTAINED),
+    "earlier content after a crash": (after_crash(6, "ours"), DIVERGED),
     "missing": ({}, UNKNOWN),
     "of other extents": (read(7, at=0), UNKNOWN),
     "unreadable": (read(None, written=True), UNKNOWN),
@@ -126,37 +123,59 @@ def test_compare_final_replica_needs_equal_content_until_the_next_boot() -> None
     assert compare(final, [DISK], LATER, rewritten).verdict is CONTAINED
 
 
-@pytest.mark.parametrize("undone", range(4))
-@pytest.mark.parametrize("rewritten", range(4))
-def test_compare_after_a_crash_finds_each_undone_write_that_the_guest_has_not_overwritten(
-    undone: int, rewritten: int
+BEFORE, AFTER, OTHER = 6, 7, 8
+
+
+@pytest.mark.parametrize(
+    ("found", "is_restored"),
+    [
+        ((AFTER, AFTER, AFTER), False),
+        ((OTHER, AFTER, AFTER), False),  # a write was in flight
+        ((OTHER, OTHER, OTHER), False),  # the guest has run since
+        ((AFTER, BEFORE, OTHER), False),  # no restore keeps a write and undoes an earlier one
+        ((BEFORE, AFTER, AFTER), True),
+        ((BEFORE, BEFORE, BEFORE), True),
+        ((OTHER, OTHER, BEFORE), True),  # the guest has run from the restored volume
+    ],
+)
+def test_compare_after_a_crash_takes_only_a_return_to_earlier_content_for_a_restore(
+    found: tuple[int, ...], is_restored: bool
 ) -> None:
-    """Both count the newest of three samples, whose regions are all dirty."""
-    samples = tuple(ExtentSample(number << 20, 512, 7) for number in range(3))
-    readings = tuple(Reading(*each[:2], 7 + (n < max(undone, rewritten)), True) for n, each in enumerate(samples))
-    report = ContentReport(readings, "ours-1", since_crash=("ours", tuple(each.offset for each in samples[rewritten:])))
-    evidence = EVIDENCE._replace(samples=samples, last_writes=samples)
-    found = compare(RECORD, [replace(DISK, evidence=evidence)], LATER, {"xvda": report})
-    assert found.reason is (Reason.DIFFERS_AFTER_CRASH if undone > rewritten or rewritten == len(samples) else None)
+    """`found`: at three recent writes, newest first, whose regions are all dirty."""
+    writes = tuple(RecentWrite(number << 20, 512, BEFORE, AFTER) for number in range(3))
+    disk = replace(DISK, evidence=EVIDENCE._replace(samples=(), recent_writes=writes))
+    readings = tuple(Reading(*each[:2], crc, written=True) for each, crc in zip(writes, found, strict=True))
+    assert compare(RECORD, [disk], LATER, {}).reason is Reason.NOT_COMPARED
+    result = compare(RECORD, [disk], LATER, {"xvda": ContentReport(readings, "ours-1", crash_peer="ours")})
+    assert result.reason is (Reason.WRITES_MISSING if is_restored else None)
     for arbiter in ArbiterKind:
         record = replace(RECORD, arbiter=arbiter)
-        objection = start_rules.objection(record, found, running=False, replica=False, arbiter=arbiter, term=2)
-        assert (objection and objection.code) == (found.reason and start_rules.RefusalCode.VOLUME_UNVERIFIED)
+        objection = start_rules.objection(record, result, running=False, replica=False, arbiter=arbiter, term=2)
+        assert (objection and objection.code) == (result.reason and start_rules.RefusalCode.VOLUME_CHANGED)
 
 
-@pytest.mark.parametrize("checkpointed", [(), (SAMPLE,)])
-@pytest.mark.parametrize("crc", [6, 7])
-@pytest.mark.parametrize("crashed", [False, True])
-def test_compare_needs_the_last_write_of_a_secondary_vm_only_after_a_crash(
-    checkpointed: tuple[ExtentSample, ...], crc: int, crashed: bool
+@pytest.mark.parametrize(
+    ("session", "epoch", "is_evidence"),
+    [("ours-0", 90, False), ("ours-1", 49, False), ("ours-1", 50, True), ("ours-2", 70, True)],
+)
+def test_compare_takes_no_evidence_from_a_replica_that_is_behind_the_sources_bitmap(
+    session: str, epoch: int, is_evidence: bool
 ) -> None:
-    logged = ExtentSample(1 << 20, 512, 7)
-    disk = replace(DISK, evidence=EVIDENCE._replace(samples=checkpointed, last_writes=(logged, *checkpointed)))
-    readings = (Reading(*logged[:2], crc, written=False), Reading(*SAMPLE, written=False))
-    report = ContentReport(readings, "ours-1", since_crash=("ours" * crashed, (logged.offset, SAMPLE.offset)))
-    assert compare(RECORD, [disk], LATER, {}).reason is Reason.NOT_COMPARED
-    expected = Reason.DIFFERS_AFTER_CRASH if crashed and crc != logged.crc else None
-    assert compare(RECORD, [disk], LATER, {"xvda": report}).reason is expected
+    disk = replace(DISK, evidence=EVIDENCE._replace(point=SyncPoints(session, epoch, epoch)))
+    report = read(8)["xvda"]._replace(first_epochs=(("ours-1", 50), ("ours-2", 60)))
+    assert compare(RECORD, [disk], LATER, {"xvda": report}).reason is (Reason.WRITES_MISSING if is_evidence else None)
+
+
+@pytest.mark.parametrize(
+    ("generation", "verdict"), [("c@3.49", DIVERGED), ("c@3.50", CONTAINED), ("c@2.7", CONTAINED), ("c", CONTAINED)]
+)
+def test_compare_keeps_a_copy_whose_position_a_boot_from_disks_has_not_reached(
+    generation: str, verdict: Verdict
+) -> None:
+    """The source's guest has overwritten every sample."""
+    disk = replace(DISK, evidence=EVIDENCE._replace(position=EpochId(3, 50)))
+    source = Lineage(("a", "b", generation, "d"))
+    assert compare(labelled(VolumeContent.GUEST), [disk], source, read(8, written=True)).verdict is verdict
 
 
 def test_compare_with_a_source_that_was_refused_for_its_content_needs_a_discard() -> None:

@@ -52,7 +52,7 @@ class RecordingHost(FakeLocalHost):
 
     def __init__(self, host: Host, lost: set[str]) -> None:
         self.hypervisor = SimpleNamespace(edited_files=lambda guests: {}, require_allowed=Mock())
-        self.records = None  # only for requests about disks, which these tests do not send
+        self.records = Mock(spec=["sync"])
         super().__init__(host.id, lost.copy)
         self.actions: list[a.Action] = []
         self.hung = ""

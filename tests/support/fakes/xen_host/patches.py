@@ -31,7 +31,7 @@ from checkpointd.hypervisor.xen.recovery import supervisor
 from checkpointd.hypervisor.xen.toolstack import config_file, last_domain, lifecycle, recreate, requirements, xl
 from checkpointd.native import bpf_redirect
 from checkpointd.primary.preflight import guest_sample, link_sample
-from checkpointd.util import proc
+from checkpointd.util import fs, proc
 from checkpointd.util.spawn import module_command
 from tests.support.fakes.nbd import RemoteDevices
 from tests.support.fakes.xen_host import LOCAL, ROOT_FD, ROOT_VARIABLE, toolstack
@@ -43,7 +43,7 @@ def apply() -> None:
     assert not os.path.lexists(LOCAL), "the descriptor is in use"
     os.dup2(os.open(root, os.O_PATH), ROOT_FD)
     kernel = RemoteDevices(root / "kernel")
-    read = proc.read_attribute
+    read = fs.read_attribute
     _replace(proc, read_attribute=lambda path: read(f"{root}/boot_id" if path.endswith("/boot_id") else path))
     _xen(root)
     _block(root, kernel)

@@ -26,6 +26,7 @@ from checkpointd.cluster.reports import (
     StoredRecord,
     VolumeReport,
 )
+from checkpointd.cluster.summary import EtcdSummary, summarize
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.states import GuestState
@@ -155,7 +156,7 @@ def test_owner_with_failed_storage_keeps_its_standby_until_that_has_no_replica()
 
 @pytest.mark.parametrize(
     ("local", "action"),
-    [({"output_blocked": True}, a.StoreIntent), ({"domain": DomainState.ENDED}, a.CompleteShutdown)],
+    [({"output_blocked": True}, a.StartEngine), ({"domain": DomainState.ENDED}, a.CompleteShutdown)],
 )
 def test_replica_of_a_dead_engine_is_kept_until_the_volumes_pass_a_test(local: dict[str, Any], action: type) -> None:
     reconciler = Reconciler()
@@ -186,7 +187,7 @@ def test_standby_that_has_failed_twice_comes_last_although_its_backoff_has_passe
     reconciler, now, chosen = Reconciler(), 0, []
     for term in (5, 7):
         record = replace(PAIRED, term=term)
-        failed = with_peer(view(record, output_blocked=True), B, stored=StoredRecord(B.id, record))
+        failed = with_peer(view(record, domain=DomainState.PAUSED, held=True), B, stored=StoredRecord(B.id, record))
         assert first_action(failed, reconciler, now)[0] == a.StoreIntent(UUID, term + 1)
         alone = view(replace(PAIRED, term=term + 1, standby=None))
         action, now = first_action(alone, reconciler, now + BACKOFF_FIRST)
@@ -533,8 +534,27 @@ def test_lost_record_freezes_only_with_quorum(found: TermRecord | None) -> None:
     assert Reconciler().step(replace(current, cluster=replace(current.cluster, frozen=REFUSAL)), 0) == []
 
 
-@pytest.mark.parametrize("term", [5, 7, 9])
-def test_forced_record_blocks_only_its_guest_whatever_the_term_in_etcd(term: int) -> None:
+@pytest.mark.parametrize(
+    ("cause", "other", "publishes"),
+    [
+        (Cause.BOOT, {"domain": DomainState.ABSENT}, True),
+        (Cause.FAILOVER, {"domain": DomainState.ABSENT, "never_ran": True}, True),
+        (Cause.FAILOVER, {"domain": DomainState.ABSENT}, False),
+        (Cause.BOOT, {"domain": DomainState.RUNNING}, False),
+    ],
+)
+def test_forced_record_is_published_unless_another_host_has_run_the_guest_since(
+    cause: Cause, other: dict[str, Any], publishes: bool
+) -> None:
+    forced, in_etcd = TermRecord(7, A.id, None, Cause.FORCED), TermRecord(6, B.id, None, cause)
+    both = with_peer(with_etcd(view(forced), in_etcd), B, stored=StoredRecord(B.id, in_etcd), **other)
+    assert Reconciler().step(both, 0) == [a.CompareAndSwap(UUID, in_etcd, forced)] * publishes
+    (guest,) = summarize(both.cluster, {**both.peers, A.id: both.local}, EtcdSummary(quorum=True)).guests
+    assert (guest.split_brain is not None) == (other["domain"] is DomainState.RUNNING)
+
+
+@pytest.mark.parametrize("term", [7, 9])
+def test_forced_record_that_etcd_has_overtaken_blocks_only_its_guest(term: int) -> None:
     reconciler, forced = Reconciler(), TermRecord(7, A.id, None, Cause.FORCED)
     assert reconciler.step(with_etcd(view(forced), TermRecord(term, B.id, None, Cause.FAILOVER)), 0) == []
     assert code(reconciler) == "forced"

@@ -16,7 +16,7 @@ import pytest
 
 from checkpointd.devices.block import loop
 from checkpointd.devices.block.journal_superblock import EpochId
-from checkpointd.devices.block.tracking import change_log, dm_era, era_map, samples, write_evidence
+from checkpointd.devices.block.tracking import dm_era, era_map, samples, write_evidence
 from checkpointd.devices.block.tracking.baseline import (
     REGION_BYTES,
     REGIONS_MAX,
@@ -459,56 +459,31 @@ def test_unverified_regions_stay_dirty_for_each_peer_and_explain_no_difference(
     assert [dirty(changes.baseline(each)) for each in changes.record.peers] == [[3, 5]]
 
 
-def test_report_after_a_crash_names_no_peer_once_the_guest_has_continued_alone(
+def test_report_names_the_standby_of_a_crash_until_that_one_accepts_a_session(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    host.log.set_in_sync(host.era_file, in_sync=True)
-    host.log.end_sync()
-    reboot(monkeypatch)
-    assert host.log.report(host.volume, [(0, 512)]).since_crash == ("", ())
+    def crash_peer() -> str:
+        return host.log.report(host.volume, [(0, 512)]).crash_peer
 
-
-@pytest.mark.parametrize("closed", [False, True])
-@pytest.mark.parametrize("sampled", [False, True])
-def test_unverified_regions_after_a_crash_in_sync_are_all_that_no_sample_proves_until_the_next_write(
-    host: Host, monkeypatch: pytest.MonkeyPatch, sampled: bool, closed: bool
-) -> None:
-    host.log.set_in_sync(host.era_file, in_sync=True)
-    assert host.log.unverified_regions(host.volume) == ()
-    if not sampled:
-        host.write(3)
-    reboot(monkeypatch)
-    if closed:
-        close_after_host_crash(host.state)
-    extents = [(region * REGION_BYTES, REGION_BYTES) for region in ([3, 5] if sampled else range(REGIONS))]
-    assert host.log.unverified_regions(host.volume) == tuple(write_evidence.sample(host.volume, extents))
-    monkeypatch.setattr(change_log, "UNVERIFIED_MAX", len(extents) - 1)
-    assert host.log.unverified_regions(host.volume) is None
-    host.start()
-    host.write(6)
-    assert host.log.unverified_regions(host.volume) == ()
-
-
-@pytest.mark.parametrize("in_sync", [False, True])
-def test_report_after_a_crash_in_sync_has_the_regions_written_since_until_that_peer_accepts_a_session(
-    host: Host, monkeypatch: pytest.MonkeyPatch, in_sync: bool
-) -> None:
-    def unwritten() -> tuple[str, list[int]]:
-        peer, offsets = host.log.report(host.volume, [(n * REGION_BYTES, 512) for n in (5, 6, 7)]).since_crash
-        return peer, [offset // REGION_BYTES for offset in offsets]
-
-    host.log.set_in_sync(host.era_file, in_sync=in_sync)
-    reboot(monkeypatch)
-    found = [unwritten()]
-    for region in (6, 7):
-        host.start()
-        host.write(region)
-        host.log.follow(host.era_file, B, None)
-        found.append(unwritten())
+    assert crash_peer() == ""
+    for _ in range(2):
         reboot(monkeypatch)
-    assert found == ([(A[:16], [5, 6, 7]), (A[:16], [5, 7]), (A[:16], [5])] if in_sync else [("", [])] * 3)
+        assert crash_peer() == A[:16]
+        host.start()
+        host.log.follow(host.era_file, B, None)
     host.log.follow(host.era_file, A, None)
-    assert unwritten() == ("", [])
+    assert crash_peer() == ""
+
+
+def test_report_has_the_first_epoch_of_its_bitmap_after_a_crash_has_voided_the_sync_points(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.write(3)  # the only sample
+    reboot(monkeypatch)
+    close_after_host_crash(host.state)
+    host.start()
+    assert host.baseline() is None
+    assert dict(host.log.report(host.volume, [(0, 512)]).first_epochs) == {A: POINTS.first}
 
 
 def reboot(monkeypatch: pytest.MonkeyPatch) -> None:

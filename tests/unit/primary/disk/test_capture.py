@@ -64,27 +64,6 @@ def written(disk_capture: DiskCapture, arena: int) -> list[tuple[int, int, bytes
     return records([frame.payload for frame in disk_capture.frames(arena) if frame.kind is Kind.WRITES])
 
 
-def test_change_log_is_in_sync_from_an_acked_epoch_until_output_is_unblocked(guest: FakeDisks) -> None:
-    log = Mock()
-    guest.trackers[0] = Mock(log=log, period=1.0)
-    disk_capture = DiskCapture(guest, 2, Mock(), lambda call: call())
-    guest.write_log.start()
-    stored = []
-    steps: tuple[Callable[[], object], ...] = (
-        lambda: disk_capture.take(0, KEY),
-        lambda: disk_capture.release(0),
-        lambda: disk_capture.take(0, KEY, guest.write_log.close_epoch(), 1),
-        lambda: disk_capture.release(0),
-        disk_capture.discard,
-        lambda: disk_capture.start_session(None),
-        disk_capture.end_sync,
-    )
-    for step in steps:
-        step()
-        stored.append([each.kwargs["in_sync"] for each in log.set_in_sync.call_args_list])
-    assert stored == [[], [], [], [True], [True], [True], [True, False]]
-
-
 def test_empty_part_frees_no_records_of_earlier_part(guest: FakeDisks) -> None:
     disk_capture = synced_capture(guest)
     guest.write(0, 0, b"a" * BLOCK)

@@ -65,7 +65,7 @@ def test_yield_after_an_io_error_awaits_the_epoch_in_flight_and_captures_no_othe
     [
         (NO_EVIDENCE, FIT, True, "None"),
         (NO_NETWORK, NO_STATE, True, "unfit too"),
-        (NO_NETWORK, replace(FIT, storage=UNKNOWN), True, "has not confirmed"),
+        (NO_STATE, replace(FIT, storage=UNKNOWN), True, "has not confirmed"),
         (NO_NETWORK, FIT, False, "--unsafe-output"),
     ],
 )
@@ -91,24 +91,28 @@ def test_yield_that_the_standby_refuses_is_reported_and_retried() -> None:
     assert e.SendSwitchoverRequest in tick(machine, DUE + FIRST_RETRY_NS)
 
 
+@pytest.mark.parametrize("last", Resource)
+@pytest.mark.parametrize("own", [NO_NETWORK, NO_STORAGE, NO_QEMU])
+@pytest.mark.parametrize("peer", [FIT, replace(FIT, storage=UNKNOWN)])
+def test_guest_that_cannot_serve_yields_to_any_standby_that_has_not_failed(
+    last: Resource, own: Fitness, peer: Fitness
+) -> None:
+    policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(last, 0))
+    policy.fitness_changed(own, peer)
+    policy.update(0, disconnected=False)
+    assert policy.obstacle(DUE, has_replica=True) is None
+
+
 @pytest.mark.parametrize(
     ("last", "own", "held"),
-    [
-        (Resource.CLIENT_NETWORK, NO_NETWORK, True),
-        (Resource.STORAGE, NO_NETWORK, True),
-        (Resource.STORAGE, NO_STORAGE, True),
-        (Resource.CLIENT_NETWORK, NO_STORAGE, False),
-        (Resource.DEVICE_MODEL, NO_QEMU, True),
-        (Resource.DEVICE_MODEL, NO_STORAGE, False),
-        (Resource.STORAGE, NO_QEMU, False),
-        (Resource.CLIENT_NETWORK, replace(NO_QEMU, client_network=NO_NETWORK.client_network), False),
-    ],
+    [(Resource.STORAGE, FIT, True), (Resource.CLIENT_NETWORK, FIT, False), (Resource.CLIENT_NETWORK, NO_STATE, True)],
 )
-def test_hold_down_delays_all_but_the_first_fault_of_storage_or_device_model(
+def test_hold_down_delays_a_repeated_stall_and_a_fault_of_the_state_directory(
     last: Resource, own: Fitness, held: bool
 ) -> None:
     policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(last, 0))
     policy.fitness_changed(own, FIT)
+    policy.storage_polled(waiting=own == FIT, peer_responds=True)
     policy.update(0, disconnected=False)
     assert (policy.obstacle(HOUR - 1, has_replica=True) is not None) == held
     assert policy.obstacle(HOUR, has_replica=True) is None

@@ -6,17 +6,19 @@ import os
 import random
 from contextlib import closing
 from pathlib import Path
+from zlib import crc32
 
 import pytest
 
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of
+from checkpointd.devices.block.tracking.write_evidence import RecentWrite
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.files import UndoFile
 from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK, VolumeFingerprint
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.disk.stored_state import scan_journal
+from checkpointd.secondary.disk.stored_state import recent_writes, scan_journal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DISKS_MAX, DomainInfo, HostIdentity
 from tests.support.fakes.proof import ANY_VOLUME
@@ -140,3 +142,27 @@ def test_samples_get_newer_although_each_batch_rewrites_the_last_sectors() -> No
         sectors = [batch, *range(SIZE // 512 - 8, SIZE // 512, 2)]
         samples = samples.after(WriteSet([Write("0", each * 512, 512, b"%512d" % batch) for each in sectors]))
     assert any(batches - 100 <= sample.offset // 512 < batches for sample in samples.of("0"))
+
+
+@pytest.mark.parametrize("applied", [False, True])
+@pytest.mark.parametrize("backup_epoch", range(1, 6))
+def test_recent_writes_of_a_crashed_replica_identify_each_recent_backup(
+    tmp_path: Path, backup_epoch: int, applied: bool
+) -> None:
+    """Each epoch rewrites one block. Unless `applied`, the last one is only in the journal."""
+    host = OwnedHost(tmp_path)
+    host.stand_by()
+    contents = {epoch: bytes([epoch]) * 4096 for epoch in range(1, 7)}
+    with host.replica(Write("xvda", 0, 4096, contents[1])) as store:
+        for epoch in range(2, 7):
+            store.sync()
+            store.admit(WriteSet([Write("xvda", 0, 4096, contents[epoch])]))
+            store.commit(EpochId(1, epoch))
+            assert store.write_ahead()
+        if applied:
+            store.sync()
+    journal = scan_journal(journal_of(tmp_path, WEB), {"xvda": str(host.image)})
+    assert journal
+    found = recent_writes(journal, "xvda", host.image)
+    assert RecentWrite(0, 4096, crc32(contents[backup_epoch]), crc32(contents[6])) in found
+    assert found[0].before == crc32(contents[5])

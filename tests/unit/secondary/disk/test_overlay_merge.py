@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
-from zlib import crc32
 
 import pytest
 
@@ -22,7 +21,7 @@ from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError, f
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.disk.stored_state import replica_has, scan_journal
+from checkpointd.secondary.disk.stored_state import scan_journal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import atomic, failpoints
@@ -246,35 +245,17 @@ def test_guest_without_disks_has_no_overlay(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("applied", [False, True])
-@pytest.mark.parametrize("checkpointed", [False, True])
-def test_evidence_has_the_logged_write_as_the_last_until_the_next_checkpoint(
-    host: Host, applied: bool, checkpointed: bool
-) -> None:
+def test_evidence_has_no_write_of_the_secondary_vm(host: Host, applied: bool) -> None:
+    """The primary VM need not have made it."""
     host.disks.retain(host.overlay)
     assert host.disks.log_overlay()
-    if checkpointed:
-        host.disks.commit(3)
-        assert host.disks.write_ahead()
     if applied:
         host.disks.sync()
     host.restart()
     journal = scan_journal(journal_of(host.directory, UUID), {"xvda": str(host.volume)})
-    evidence = Baselines(host.directory, UUID).evidence(journal, "xvda", host.volume)
-    assert evidence.last_writes[0].offset == (512 if checkpointed else AT)
-    assert AT not in [each.offset for each in evidence.samples]
-
-
-def test_replica_has_the_writes_of_its_overlay_log_before_its_volume_does(host: Host) -> None:
-    def has(content: bytes) -> bool:
-        return replica_has(journal_of(host.directory, UUID), "xvda", host.volume, [(0, len(content), crc32(content))])
-
-    host.disks.sync()
-    checkpoint = host.volume.read_bytes()
-    assert has(checkpoint)
-    host.disks.retain(host.overlay)
-    assert host.disks.log_overlay()
-    assert not has(checkpoint)
-    assert has(bytes(host.overlay.read("xvda", 0, len(checkpoint))))
+    extents = Baselines(host.directory, UUID).evidence(journal, "xvda", host.volume).extents
+    assert extents
+    assert AT not in [offset for offset, _ in extents]
 
 
 @pytest.mark.parametrize("then", ["nothing", "ack", "session", "interrupted resync", "interrupted recovery"])

@@ -38,7 +38,7 @@ from checkpointd.secondary.disk import (
 )
 from checkpointd.secondary.disk.batch import Batch
 from checkpointd.secondary.disk.files import File
-from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
+from checkpointd.secondary.disk.fingerprint import BEFORE_IMAGES_MAX, PACKED, SAMPLES_MAX, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.resync import Resync
 from checkpointd.secondary.disk.undo import UndoLog
@@ -439,6 +439,7 @@ def test_superblock_fits_maximum_number_of_disks() -> None:
     block = Superblock(most, DiskState.IN_USE, EpochId(most, most), disks, "f" * 32, b"?" * PACKED, 2e9 / 1.1)
     block = replace(block, undo=UndoState.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
     block = replace(block, version=most, replay=Position(1, 64 << 30, bytes(batch.LINK_SIZE)), last_batch=most)
+    block = replace(block, before_images=b"?" * (PACKED * BEFORE_IMAGES_MAX // SAMPLES_MAX))
     assert Superblock.parse(block.render(), "journal") == block
 
 

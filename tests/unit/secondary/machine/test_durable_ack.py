@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from checkpointd.ha.ownership import Lineage, Ownership
-from checkpointd.ha.standby.arbiter import RETRY_NS
+from checkpointd.ha.ownership import Lineage, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.standby.arbiter import RETRY_NS, Sender
 from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import SecondaryMachine
@@ -64,7 +64,7 @@ def test_first_ack_of_a_term_follows_the_journal_and_then_the_flag() -> None:
     machine = SecondaryMachine(POLICY, STANDBY)
     feed(machine, hello(), writing(1), committed(1))
     assert machine.writing is None
-    assert feed(machine, ev.EpochDurable(1)) == [ev.SetUpToDate(1, True)]
+    assert feed(machine, ev.EpochDurable(1)) == [ev.SetUpToDate(1, True, epoch=1)]
     assert store(machine) == [ack(1)]
     assert feed(machine, final(2)) == [ack(2), ev.Commit(2)]
 
@@ -79,7 +79,8 @@ def test_primary_with_an_unsafe_option_sets_no_flag() -> None:
     "events",
     [
         [ev.InvalidateReceived(1, "stop")],
-        [ev.EndReceived(1, EndReason.POWEROFF), ev.DisksFlushed(1, None)],
+        [ev.EndReceived(1, EndReason.POWEROFF)],
+        [ev.EndReceived(1, EndReason.MOVED, disks=True), ev.DisksFlushed(1, None)],
         [ev.DisksUnusable(1, "it hangs", temporary=True)],
         [ev.MemoryUnavailable(1, "full")],
         [hello(2, lossless=False)],
@@ -89,6 +90,7 @@ def test_primary_with_an_unsafe_option_sets_no_flag() -> None:
 )
 def test_no_reply_leaves_until_the_flag_is_cleared(events: list[ev.SecondaryEvent], restarted: bool) -> None:
     machine = up_to_date()
+    machine.record = machine.record.with_volumes([VolumeRecord("/dev/vg/web", "1", VolumeContent.REPLICA, "xvda")])
     if restarted:
         machine, events = SecondaryMachine(POLICY, machine.record), [hello(), *events]
     assert not [reply for event in events for reply in replies(machine.handle(event))]
@@ -96,6 +98,18 @@ def test_no_reply_leaves_until_the_flag_is_cleared(events: list[ev.SecondaryEven
     assert of_kind(ev.SetUpToDate, machine.handle(ev.Tick(RETRY_NS, 0)))
     assert replies(store(machine))
     assert not machine.record.up_to_date
+
+
+@pytest.mark.parametrize("reason", [EndReason.POWEROFF, EndReason.REBOOT, EndReason.CRASH, EndReason.DESTROYED])
+@pytest.mark.parametrize("next_event", [hello(2), ev.BootPermitted(Sender(ArbiterKind.CLUSTER, hello().key, 1))])
+def test_flag_outlasts_an_end_with_all_writes_until_the_next_domain(
+    reason: EndReason, next_event: ev.SecondaryEvent
+) -> None:
+    machine = up_to_date()
+    steps = feed(machine, ev.EndReceived(1, reason, disks=True), ev.DisksFlushed(1, None))
+    assert (replies(steps), machine.writing) == ([ev.SendInvalidated()], None)
+    assert not replies(machine.handle(next_event))
+    assert machine.writing == ev.SetUpToDate(1, False)
 
 
 def test_refusal_by_a_restarted_secondary_waits_until_the_flag_is_cleared() -> None:

@@ -1,0 +1,221 @@
+"""The guest serves whenever a current copy can run it, although its faults are never repaired."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from typing import TypeAlias
+
+import pytest
+
+from tests.support.simulation import bugs
+from tests.support.simulation.cluster import Cluster
+from tests.support.simulation.event_loop import ViolationError
+from tests.support.simulation.liveness import Excuse, LivenessOracle, explore
+from tests.support.simulation.pair import Pair
+from tests.support.simulation.schedules import MODES, apply_all
+from tests.support.simulation.world import World
+
+Plant: TypeAlias = Callable[[pytest.MonkeyPatch], None]
+
+ALL_OFF = "power-off a; power-off b; power-off c"
+ALL_ON = "power-on a; power-on b; power-on c"
+AFTER_A_STALL = "storage a hangs; wait 5; storage a works; recover"  # b runs the guest, in its hold-down
+ROLLED_BACK = f"snapshot b; wait 5; {ALL_OFF}; roll-back b"
+OVERRIDE = "quorum lost; power-off b; wait 3; force-standalone a; wait 3; quorum regained; wait 9"
+
+
+def outcome(world: World, commands: str) -> tuple[str, list[str]]:
+    """Apply the commands, and make their faults permanent. Return the outcome, and each start of the guest."""
+    with world.reporting(commands):
+        oracle = LivenessOracle(world)
+        apply_all(world, commands)
+        result = oracle.check()
+    return result, [each for each in world.history if re.search(r"guest (boots|resumes from the replica)$", each)]
+
+
+@pytest.mark.parametrize(("mode", "schedules"), [("pair", 50), ("cluster", 40)])
+def test_random_permanent_faults_leave_the_guest_down_only_with_an_excuse(mode: str, schedules: int) -> None:
+    outcomes = Counter(explore(mode, seed)[1] for seed in range(schedules))
+    assert outcomes["serves"] > schedules // 2
+    assert outcomes[Excuse.OUTDATED.name]
+
+
+# The first seed is one that has shown the bug. It only saves time: if it no longer does, the search continues.
+@pytest.mark.representative
+@pytest.mark.parametrize(
+    ("mode", "plant", "check", "first_seed"),
+    [
+        ("cluster", bugs.ignore_the_owners_position, "lost write", 14),
+        ("cluster", bugs.leave_an_override_unpublished, "output commit|two copies", 5),
+        ("cluster", bugs.retry_a_failing_boot_forever, "liveness", 30),
+        ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 17),
+        ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 72),
+        ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 287),
+        ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 0),
+        ("cluster", bugs.remove_the_standby_when_the_engine_dies, "liveness", 26),
+    ],
+)
+def test_planted_bug_is_found_by_random_permanent_faults(
+    monkeypatch: pytest.MonkeyPatch, mode: str, plant: Plant, check: str, first_seed: int
+) -> None:
+    plant(monkeypatch)
+    for seed in range(first_seed, first_seed + 1000):
+        try:
+            explore(mode, seed)
+        except ViolationError as violation:
+            if re.match(f"({check}):", str(violation)):
+                return
+    pytest.fail("No schedule has shown the bug.")
+
+
+# -------------------------------------------------------------------- a standby that was rolled back
+
+
+@pytest.mark.parametrize(
+    "since_the_snapshot",
+    [
+        "wait 5",
+        "guest a reboot; wait 5",
+        "kill a engine; wait 5",
+        "kill b secondary; wait 5",
+        "client idle; wait 2; snapshot b; drop Epoch; client active; wait 12",  # the later writes are not replicated
+    ],
+)
+@pytest.mark.parametrize("owner_delay", [0, 5, 15])
+def test_standby_that_was_rolled_back_leaves_the_guest_to_its_owner(since_the_snapshot: str, owner_delay: int) -> None:
+    """After 10 s the standby has claimed the guest, and has not booted it yet."""
+    world = Cluster()
+    commands = (
+        f"drain c; snapshot b; {since_the_snapshot}; {ALL_OFF}; deliver Epoch; roll-back b; power-on b; power-on c"
+    )
+    result, starts = outcome(world, f"{commands}; wait {owner_delay}; power-on a")
+    assert "b: rolled back" in world.history
+    assert (result, starts[-1]) == ("serves", "a: guest boots")
+    world.settle()
+
+
+@pytest.mark.parametrize("third_host", ["power-on c", "drain c"])
+def test_owner_that_returns_after_the_boot_of_older_disks_is_reported_and_not_overwritten(third_host: str) -> None:
+    world = Cluster()
+    apply_all(world, f"{ROLLED_BACK}; power-on b; {third_host}; wait 30; power-on a; wait 30")
+    assert world.oracles.abandoned == world.host("a").disk
+    assert "rolled back" in str(world.host("b").survey().guests[0].split_brain)
+    world.apply("recover")
+    assert world.host("b").survey().guests[0].split_brain is None
+
+
+# -------------------------------------------------------------------- an override
+
+
+@pytest.mark.parametrize("absence", ["kill a agent", "cut a - all", "power-off a; wait 30; power-on a"])
+def test_former_standby_boots_no_second_copy_after_an_override(absence: str) -> None:
+    world = Cluster()
+    apply_all(world, f"drain c; {OVERRIDE}")
+    assert "etcd: term 4, owner a, standby none (forced)" in world.history
+    apply_all(world, f"{absence}; wait 30; recover")
+
+
+def test_override_is_published_by_another_host_if_its_own_has_no_etcd() -> None:
+    world = Cluster()
+    apply_all(world, "cut a - all etcd; power-off b; wait 3; force-standalone a; wait 1")
+    world.host("b").is_kept_off = False
+    apply_all(world, "client idle; power-on b; wait 5; client active; cut a - all; wait 30")
+    assert (world.etcd.record.owner, world.host("b").domain) == (world.host("a").id, None)
+
+
+# -------------------------------------------------------------------- a host that cannot boot the guest
+
+
+@pytest.mark.parametrize(
+    ("commands", "host"),
+    [
+        (f"drain c; {ALL_OFF}; toolstack b fails; {ALL_ON}", "a"),
+        (f"drain c; {ALL_OFF}; toolstack b fails; power-on b; wait 60; power-on a", "a"),
+        (f"{ALL_OFF}; toolstack a fails; toolstack b fails; {ALL_ON}", "c"),
+        ("toolstack a fails; guest a crash", "b"),
+        ("stop-guest; wait 5; toolstack a fails; start-guest", "b"),
+    ],
+)
+def test_guest_whose_boots_fail_moves_to_a_host_that_can_boot_it(commands: str, host: str) -> None:
+    assert outcome(Cluster(), commands) == ("serves", [f"{host}: guest boots"])
+
+
+def test_guest_that_boots_nowhere_moves_ever_less_often_and_boots_once_it_can() -> None:
+    world = Cluster()
+    apply_all(world, "toolstack a fails; toolstack b fails; toolstack c fails; guest a crash; wait 600")
+    assert 3 < world.etcd.record.term < 60
+    assert outcome(world, "toolstack a works; toolstack b works; toolstack c works")[0] == "serves"
+
+
+# -------------------------------------------------------------------- a guest that cannot serve
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("fault", ["storage {} fails", "storage {} hangs", "uplink {} down"])
+@pytest.mark.parametrize("obstacle", ["hold-down", "slow standby"])
+def test_guest_that_cannot_serve_moves_with_its_memory(mode: str, fault: str, obstacle: str) -> None:
+    world = MODES[mode].create(0)
+    apply_all(world, AFTER_A_STALL if obstacle == "hold-down" else "storage b slow; wait 1")
+    owner = next(each for each in world.hosts if each.domain)
+    world.history.clear()
+    world.apply(fault.format(owner))
+    world.require_survival(25)
+
+
+@pytest.mark.parametrize("commands", ["storage b slow; wait 1; switchover a", "storage b slow; storage a hangs"])
+def test_planned_move_and_stall_wait_for_a_slow_standby(commands: str) -> None:
+    world = Pair()
+    apply_all(world, f"{commands}; wait 8")
+    assert "a: switchover failed" in world.history
+    assert world.host("b").domain is None
+
+
+def test_host_that_powers_off_gives_its_guest_to_a_slow_standby() -> None:
+    assert outcome(Cluster(), "drain c; storage b slow; shut-down a; wait 30") == (
+        "serves",
+        ["b: guest resumes from the replica"],
+    )
+
+
+# -------------------------------------------------------------------- a poweroff of all hosts
+
+
+@pytest.mark.parametrize("order", ["abc", "bac", "cba"])
+@pytest.mark.parametrize("skew", [0, 6])
+@pytest.mark.parametrize("quorum", ["lost", "regained"])
+@pytest.mark.parametrize("survivor", "ab")
+def test_either_host_boots_the_guest_after_a_poweroff(order: str, skew: int, quorum: str, survivor: str) -> None:
+    world = Cluster()
+    apply_all(world, f"quorum {quorum}; " + f"; wait {skew}; ".join(f"shut-down {each}" for each in order))
+    world.wait(lambda: not any(each.powered for each in world.hosts))
+    assert outcome(world, f"quorum regained; power-on {survivor}") == ("serves", [f"{survivor}: guest boots"])
+
+
+def test_guest_does_not_boot_unknown_to_a_standby_that_has_its_last_writes() -> None:
+    world = Cluster()
+    apply_all(world, "freeze a agent; guest a poweroff; wait 2; cut a - all; xl-create a")
+    assert world.host("b").record.up_to_date
+    assert world.history[-1] == "a: start refused (peer-unreachable)"
+
+
+# -------------------------------------------------------------------- the death of the engine
+
+
+@pytest.mark.parametrize("seconds", [0, 0.2, 1, 5])
+def test_guest_keeps_its_memory_if_its_host_fails_after_its_engine(seconds: float) -> None:
+    world = Cluster()
+    apply_all(world, f"client idle; wait 1; kill a engine; wait {seconds}; power-off a; client active")
+    world.require_survival(10)
+
+
+# -------------------------------------------------------------------- an intent that is not durable
+
+
+def test_intent_whose_write_has_failed_requests_no_term(monkeypatch: pytest.MonkeyPatch) -> None:
+    commands = "state-dir a unsynced; power-off b; wait 10; power-off a; recover"
+    apply_all(Cluster(), commands)
+    bugs.trust_an_unsynced_intent(monkeypatch)
+    with pytest.raises(ViolationError, match=r"^liveness:"):
+        apply_all(Cluster(), commands)
