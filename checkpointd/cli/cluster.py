@@ -73,7 +73,7 @@ With --force, a guest that it owns fails over if its standby has a replica, and 
 
 _REBUILD: Final = """\
 Rebuild the content of etcd from the hosts' records, and unfreeze the cluster. Run it on one host, after etcd was
-restored or rebuilt, or after `failover --force` or `standalone --force` without etcd. Running guests are not disturbed.
+restored or rebuilt, or if an override has left a guest with two owners. Running guests are not disturbed.
 
 A guest whose owner or standby does not reply stays frozen, and the exit code is 1. Repeat the command when that host is
 back."""

@@ -26,7 +26,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     which.add_argument(
         "--shutdown",
         action="store_true",
-        help="for checkpointd.service: if this host is shutting down, drain it until its next boot",
+        help="for checkpointd.service: if this host is shutting down, drain it until its next boot. A poweroff drains "
+        "it only if another host stays up",
     )
     cluster_commands.add_arguments(parser)
     declare(parser, Kind.CHANGE, dry_run=True)

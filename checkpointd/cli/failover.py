@@ -19,7 +19,8 @@ MAKE SURE THAT THE GUEST IS NOT RUNNING ON ITS OLD HOST: this command cannot ver
 arrive from that host. It prints what it has verified, what it could not verify, and the age of the data.
 
 In a cluster, use it only if the guest's owner is lost for good, and no failover has happened. It also accepts a former
-owner's own copy. The agent boots the guest. Without etcd, the guest stays unprotected until `cluster rebuild`."""
+owner's own copy. The agent boots the guest. Without etcd, the guest stays unprotected until etcd accepts writes. Until
+then, start the old host only while this one is up and reachable."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -19,7 +19,7 @@ command queries the secondary on that host, and is refused if it runs the guest 
 it has verified, what it could not verify, and the age of the data.
 
 In a cluster, use it only if etcd is down or frozen, and the standby is lost. The guest then stays unprotected until
-`checkpointd cluster rebuild`."""
+etcd accepts writes. Until then, start the other host only while this one is up and reachable."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -261,7 +261,8 @@ class PrimaryOptions(CommonOptions):
     hold_down: int = setting(
         duration("1s", "24h"),
         "5m",
-        "after the guest has moved here from an unfit host: how long until a fault of this host moves it again",
+        "after the guest has moved here from an unfit host: how long until a repeated stall, or a fault of the state "
+        "directory, moves it again",
         advanced=True,
         reloadable=True,
     )

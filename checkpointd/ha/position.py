@@ -1,4 +1,4 @@
-"""An owner's *position*: an epoch that a standby's disks must have reached, or they lack a confirmed write.
+"""An owner's *position*: an epoch that a standby's disks must have reached, or a confirmed write is missing.
 
 A standby that was rolled back to a snapshot cannot detect that by itself. So the owner of a cluster's guest stores the
 last epoch that the standby has reported on its volumes. After a site failure, a standby that is behind leaves the

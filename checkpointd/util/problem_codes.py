@@ -41,9 +41,10 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["owner-replaced"], "Host was reinstalled"]
     | Annotated[Literal["host-removed"], "Host was removed"]
     | Annotated[Literal[
-        "cluster-frozen", "etcd-restored", "peer-ahead", "forced", "rebuild-incomplete", "rebuild-conflict",
+        "cluster-frozen", "etcd-restored", "peer-ahead", "rebuild-incomplete", "rebuild-conflict",
         "etcd-value-unreadable",
     ], "Cluster is frozen"]
+    | Annotated[Literal["forced"], "Override is not in etcd"]
     | Annotated[Literal[
         "switchover-failed", "target-unavailable", "not-running", "not-taken-over", "drain-blocked", "not-protected",
         "peer-not-ready", "handover-not-stored", "handover-declined", "relinquished",

@@ -8,8 +8,8 @@ One round has these steps. The guest writes throughout.
     3  The secondary reports that epoch, or the last one before it that changed a disk, on stable storage.
     4  The change log stores it as its sync point. Only regions of the new era stay dirty.
 
-Between rounds, up to two eras of replicated writes count as dirty. A dirty region is no evidence against a restore
-(ha/containment.py), so narrow() clears those when a session has ended.
+Between rounds, up to two eras of replicated writes count as dirty. A sample in a dirty region is no evidence of a
+restore (ha/containment.py), so narrow() clears those when a session has ended.
 """
 
 from __future__ import annotations

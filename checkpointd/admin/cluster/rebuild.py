@@ -1,4 +1,4 @@
-"""`cluster rebuild`: rebuilds the content of etcd from the hosts, after a restore or an override without quorum.
+"""`cluster rebuild`: rebuilds the content of etcd from the hosts, after a restore or an unpublished override.
 
 Only a guest's owner or standby replaces its record, and a new record has no effect until that host has adopted it. So
 the latest record that any host reports is current, provided that both hosts that it names have reported. A guest for

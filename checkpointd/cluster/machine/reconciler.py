@@ -4,7 +4,7 @@ Each step starts again from the guest's spec, its record and the hosts' reports,
 missing. Only timers and back-offs are kept in memory, and safety depends on none of them (docs/design/cluster.md):
 
 1. The owner unblocks output, resumes a domain or boots only in a term without a standby, which it has *adopted*.
-2. The standby changes the record only with a stored claim, and only from the record that it has adopted.
+2. The standby takes over only with a stored claim, and only from the record that it has adopted.
 3. A host adopts a record that makes it the owner only if its own stored state accounts for that record.
 4. A former owner destroys its domain only when the new owner can no longer relinquish the guest.
 """

@@ -3,7 +3,8 @@
 No host has a permit in such a term, so the disks are *final*. The standby is the second host that has them.
 
     (A, any) -> (A, B)          by A, once B has verified a copy of A's last generation
-    (A, B)   -> (B, A)          by B, if A is drained or lost, or on request; (B, none) unless A has verified its copy
+    (A, B)   -> (B, A)          by B, if A is drained, is lost or cannot boot, or on request; (B, none) unless A has
+                                verified its copy
     (A, any) -> (A, none, boot) by A, to start the guest
 
 Safety rests on the compare-and-swap and on the generation in the record, and on no timer. Times are nanoseconds.
