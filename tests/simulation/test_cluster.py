@@ -487,7 +487,7 @@ def test_guest_crashes_during_another_fault_and_is_protected_again(world: Cluste
         ("drain a; drain b; drain c; wait 5", "a"),
         ("freeze b secondary", "a"),
         ("guest a poweroff; wait 20; start-guest; wait 5", "a"),
-        ("kill a agent; guest a poweroff; wait 20; xl-create a; wait 1; xl-create a; wait 1", "a"),
+        ("kill a agent; guest a poweroff; wait 5; xl-create a; wait 1; xl-create a; wait 1", "a"),
     ],
 )
 def test_guest_that_crashes_during_a_transition_serves_again(world: Cluster, commands: str, owner: str) -> None:
