@@ -87,7 +87,7 @@ class ChangeRecord:
     fingerprint: tuple[ExtentSample, ...] = ()  # of the last stop or crash, newest first; valid while `closed`
     peer: str = FORMER_OWNER  # the standby that `points` and `dirty` follow
     peers: tuple[PeerBitmap, ...] = ()  # newest first
-    crash_peer: str = ""  # the standby when this host has crashed, until it has accepted a session
+    crash_peer: str = ""  # the standby at this host's last crash, until it has accepted a session
 
     @property
     def dated_samples(self) -> DatedSamples:
@@ -539,7 +539,7 @@ class ChangeLog:
         if changes.eras is None or not _has_crashed(record, volume):
             return changes
         found = matching(volume, record.dated_samples)
-        whole = replace(changes.without_map(), fingerprint=tuple(found), crash_peer=record.crash_peer or record.peer)
+        whole = replace(changes.without_map(), fingerprint=tuple(found), crash_peer=record.peer)
         era = first_unverified_era(found.values())
         if not era:
             return Changes(replace(whole, points=(), peers=()), None)
@@ -586,6 +586,7 @@ class ChangeLog:
                 dirty=whole.dirty,
                 since=whole.since,
                 since_epoch=whole.since_epoch,
+                peer=whole.peer,
                 crash_peer=whole.crash_peer,
             )
             found = self._inspect(record, volume)

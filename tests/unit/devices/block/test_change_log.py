@@ -459,19 +459,27 @@ def test_unverified_regions_stay_dirty_for_each_peer_and_explain_no_difference(
     assert [dirty(changes.baseline(each)) for each in changes.record.peers] == [[3, 5]]
 
 
-def test_report_names_the_standby_of_a_crash_until_that_one_accepts_a_session(
-    host: Host, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_modified", [False, True])
+def test_report_names_the_standby_of_the_last_crash_until_that_one_accepts_a_session(
+    host: Host, monkeypatch: pytest.MonkeyPatch, is_modified: bool
 ) -> None:
+    """The standby of an earlier crash may never return, and must not hide the present one."""
+
     def crash_peer() -> str:
         return host.log.report(host.volume, [(0, 512)]).crash_peer
 
     assert crash_peer() == ""
-    for _ in range(2):
+    for standby, next_session in ((A, ""), (A, B), (B, A)):
         reboot(monkeypatch)
-        assert crash_peer() == A[:16]
+        assert crash_peer() == standby[:16]
+        if is_modified:
+            close_after_host_crash(host.state)
+            host.write_offline(7)
         host.start()
-        host.log.follow(host.era_file, B, None)
-    host.log.follow(host.era_file, A, None)
+        if next_session:
+            host.log.follow(host.era_file, next_session, None)
+        assert crash_peer() == standby[:16]
+    host.log.follow(host.era_file, B, None)
     assert crash_peer() == ""
 
 
