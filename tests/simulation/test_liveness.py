@@ -125,6 +125,11 @@ def test_override_is_published_by_another_host_if_its_own_has_no_etcd() -> None:
     assert (world.etcd.record.owner, world.host("b").domain) == (world.host("a").id, None)
 
 
+def test_override_whose_write_has_failed_releases_no_output() -> None:
+    commands = "state-dir a unsynced; quorum lost; power-off b; wait 3; force-standalone a; wait 5; power-off a"
+    assert outcome(Cluster(), f"{commands}; state-dir a works; quorum regained; {ALL_ON}")[0] == "serves"
+
+
 # -------------------------------------------------------------------- a host that cannot boot the guest
 
 

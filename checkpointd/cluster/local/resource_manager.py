@@ -634,8 +634,12 @@ class LocalHost:
             self.hypervisor.clear_end(uuid)
 
     def _require_alone(self, uuid: str) -> None:
-        """Raise OwnershipError unless this host has adopted a term in which no other host can start the guest."""
+        """Raise OwnershipError unless this host has adopted a term in which no other host can start the guest, and
+        StateError if a power failure could undo that term.
+        """
         record = self.records.load(uuid)
+        if record.cause is Cause.FORCED:  # etcd may not have it, and its write may have failed after the rename
+            self.records.sync()
         if record.arbiter is ArbiterKind.PAIR or not record.is_owner or record.standby is not None:
             raise OwnershipError(
                 f"Another host may start {record.display_name}, so it stays blocked here. See `checkpointd status`."

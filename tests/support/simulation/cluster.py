@@ -406,6 +406,8 @@ class ClusterHost(Host):
     def execute(self, action: a.Action) -> Problem | None:
         """Execute a local action. Raises OwnershipError and StateError."""
         domain, engine = self.domain, self.engine
+        if isinstance(action, a.UnblockOutput | a.ResumeGuest) and self.record.cause is Cause.FORCED:
+            self.store.sync()
         match action:
             case a.StoreIntent(_, term):
                 self.update(lambda old: old.with_intent(term))

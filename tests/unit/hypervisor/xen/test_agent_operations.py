@@ -43,7 +43,13 @@ from checkpointd.hypervisor.xen.toolstack.last_domain import RECREATE_TIMEOUT, L
 from checkpointd.primary import main as primary_main
 from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
-from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UnsupportedGuestError
+from checkpointd.util.errors import (
+    DomainBusyError,
+    HypervisorError,
+    NoSuchDomainError,
+    StateError,
+    UnsupportedGuestError,
+)
 from checkpointd.util.proc import HostIdentity, identify
 from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
@@ -459,6 +465,18 @@ def test_domain_that_dead_engine_left_suspended_is_held_and_resumed(
     assert guest(local).held
     assert local.execute(a.ResumeGuest(UUID)) is None
     assert not dom0.suspended
+
+
+@pytest.mark.parametrize("action", [a.ResumeGuest(UUID), a.UnblockOutput(UUID)])
+def test_override_that_is_not_durable_leaves_the_guest_blocked(
+    dom0: Dom0, local: LocalHost, monkeypatch: pytest.MonkeyPatch, action: a.Action
+) -> None:
+    own(local)
+    local.records.update(UUID, lambda old: old.standalone(old.override_record().term, inherit=True))
+    dom0.stop(SUSPEND)
+    monkeypatch.setattr(local.records, "sync", Mock(side_effect=StateError("It cannot be synced.")))
+    assert "cannot be synced" in str(local.execute(action))
+    assert dom0.suspended
 
 
 DEVICE_MODEL = f"/local/domain/{DOMID}/image/device-model-pid"
