@@ -168,7 +168,8 @@ class OwnershipStore:
     def sync(self) -> None:
         """Make what load() has returned durable, without waiting for a lock. Raises StateError."""
         try:
-            fsync_directory(self.directory, self._files)
+            with suppress(FileNotFoundError):  # this host has never had a record
+                fsync_directory(self.directory, self._files)
         except OSError as error:
             raise StateError(f"{self.directory} cannot be synced: {error.strerror}. Check its file system.") from error
 

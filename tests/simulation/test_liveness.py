@@ -125,6 +125,13 @@ def test_override_is_published_by_another_host_if_its_own_has_no_etcd() -> None:
     assert (world.etcd.record.owner, world.host("b").domain) == (world.host("a").id, None)
 
 
+def test_override_is_published_by_a_host_that_has_never_had_the_guest() -> None:
+    world = Cluster()
+    apply_all(world, "cut a - all etcd; power-off b; wait 3; force-standalone a; wait 5")
+    assert "etcd: term 4, owner a, standby none (forced)" in world.history
+    assert world.host("c").record.term == 0
+
+
 def test_override_whose_write_has_failed_releases_no_output() -> None:
     commands = "state-dir a unsynced; quorum lost; power-off b; wait 3; force-standalone a; wait 5; power-off a"
     assert outcome(Cluster(), f"{commands}; state-dir a works; quorum regained; {ALL_ON}")[0] == "serves"

@@ -136,6 +136,10 @@ class Reconciler:
                 memory = self._memory.setdefault(uuid, _Memory())
                 if action := _GuestStep(step, uuid, guest, memory).decide():
                     actions.append(action)
+            elif uuid in step.forced_elsewhere:  # this may be the only host that has etcd
+                memory = self._memory.setdefault(uuid, _Memory())
+                if action := _GuestStep(step, uuid, guest, memory).publish_override():
+                    actions.append(action)
             else:
                 self._memory.pop(uuid, None)
         due = (memory.deadline for memory in self._memory.values())
@@ -270,6 +274,12 @@ class _Step:
         return None
 
     @cached_property
+    def forced_elsewhere(self) -> set[str]:
+        """The guests for which another host reports the term of an override."""
+        reports = (each for peer in self.view.peers.values() for each in peer.guests.items())
+        return {uuid for uuid, each in reports if each.stored and each.stored.record.cause is Cause.FORCED}
+
+    @cached_property
     def placement(self) -> Placement:
         placement = Placement(self.view)
         for uuid, memory in self._memory.items():
@@ -309,7 +319,7 @@ class _GuestStep:
         if self.local.stored:
             memory.choice.observe(self.view, self.uuid, self.local.stored.record, self.now)
         stops_learner = self._has_obsolete_learner()
-        action = self._publish_override() or self._follow_record() or self._reload_engine()
+        action = self.publish_override() or self._follow_record() or self._reload_engine()
         if stops_learner and not isinstance(action, _BEFORE_STOP_LEARNER):
             action = a.StopLearner(self.uuid)
         if action and not _is_due(memory, action, self.now):
@@ -328,7 +338,7 @@ class _GuestStep:
 
     # ------------------------------------------------------------ the record
 
-    def _publish_override(self) -> a.Action | None:
+    def publish_override(self) -> a.Action | None:
         """Write the term of any host's override to etcd, because the old record still lets another host take over. If
         one already has, only an operator can choose between the two copies.
         """

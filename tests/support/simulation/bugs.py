@@ -289,7 +289,7 @@ def ignore_the_owners_position(patch: pytest.MonkeyPatch) -> None:
 
 
 def leave_an_override_unpublished(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Step, "_publish_override", lambda _: None)
+    patch.setattr(Step, "publish_override", lambda _: None)
 
 
 def retry_a_failing_boot_forever(patch: pytest.MonkeyPatch) -> None:

@@ -399,3 +399,10 @@ def test_record_of_earlier_format_is_refused_and_gets_no_defaults(tmp_path: Path
         records.load(UUID)
     records.replace_damaged(UUID)
     assert records.load(UUID).copy is Copy.UNKNOWN
+
+
+def test_sync_of_a_host_without_records_succeeds(tmp_path: Path) -> None:
+    """Such a host can publish another one's override."""
+    store = OwnershipStore(tmp_path)
+    store.sync()
+    assert not store.directory.exists()
