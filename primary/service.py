@@ -186,7 +186,7 @@ class PrimaryService:
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
             disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
-            if stored.needs_position:
+            if stored.standby_may_boot:
                 store = partial(store_position, record.store.host_dir, stored.uuid)
                 self._position = PositionWriter(stored.term, store, thread.submit)
                 if not domain.output.stats().buffering:

@@ -217,7 +217,7 @@ class Ownership:
     # term. So the guest may boot from them (secondary/machine/up_to_date.py).
     up_to_date: bool = False
     up_to_date_epoch: int = 0  # before whose ack that was last set
-    replicated: bool = False  # the peer may have such a replica, or have started the guest from it
+    replicated: bool = False  # the peer may have a replica or up-to-date disks, or have started the guest from them
     next_epoch: int = 1  # the first epoch number that is not reserved
     promoted: bool = False  # this host became the owner in this term, by a failover
     failover: FailoverRecord | None = None  # a failover to this host that is not finished
@@ -320,8 +320,8 @@ class Ownership:
         return self.arbiter is ArbiterKind.PAIR
 
     @property
-    def needs_position(self) -> bool:
-        """Whether the standby may boot the guest from its disks (position.py). In a pair, only an operator does."""
+    def standby_may_boot(self) -> bool:
+        """Whether the standby may boot the guest from its disks by itself. In a pair, only an operator does."""
         return self.arbiter is ArbiterKind.CLUSTER
 
     @property

@@ -117,9 +117,7 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
         )
     if refusal := _volume_refusal(record, start):
         return refusal
-    # A cluster's standby can also boot the guest from the disks that the last domain has left.
-    may_take_over = record.replicated or (in_cluster and record.standby is not None)
-    if peer is None or (peer.code in INCONCLUSIVE and not may_take_over):
+    if peer is None or (peer.code in INCONCLUSIVE and not record.replicated):
         return None
     if peer.code == RefusalCode.SPLIT_BRAIN and record.is_accepted:
         return None  # the acceptance has made the copies unrelated

@@ -34,6 +34,7 @@ class ExitStatus:
     pause_ns: int | None = None  # how long a switchover has stopped the guest; None: not known
     _: KW_ONLY
     yielded: bool = False  # the switchover took no last checkpoint, so this host's volumes may have later writes
+    sent_end: bool = False  # the standby may have received END with all writes, and then stays up to date
     detached: bool = False  # the cluster's agent has ended the engine, and does all that follows
     resize: bool = False  # the engine was stopped in order to grow the guest's disks
     devices_changed: bool = False  # the engine was aborted because a device was attached or detached
@@ -72,4 +73,5 @@ class ExitStatus:
                 return record.superseded()
             case LaterTerm(term):
                 return record.in_term(term) if self.replicated else record.standalone(term, inherit=True)
-        return record if self.replicated else replace(record, replicated=False)
+        may_take_over = self.replicated or (self.sent_end and record.standby_may_boot)
+        return record if may_take_over else replace(record, replicated=False)

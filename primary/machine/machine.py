@@ -893,7 +893,7 @@ class PrimaryMachine:
             drained = self._disks_drained()
             if self.policy.disks and not drained:
                 reason = problems.last_writes_missing(reason)
-            self._start_shutdown(e.SendEnd(end, drained), reason, ExitStatus(exit_code, reason))
+            self._start_shutdown(e.SendEnd(end, drained), reason, ExitStatus(exit_code, reason, sent_end=True))
 
     def _drain_disks(self) -> bool:
         """Send the disk writes since the last epoch, so that the guest can be booted on either host. Return True while

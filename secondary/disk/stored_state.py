@@ -86,7 +86,9 @@ def recent_writes(journal: StoredDiskState, disk: str, volume: Path) -> tuple[Re
                 unapplied = journal.unapplied.within(disk, offset, offset + length)
                 after = crc32(apply_extents(bytearray(content), offset, unapplied))
                 found.append(RecentWrite(offset, length, before, after))
-    return tuple(each for each in found if each.before != each.after)
+    # A block that has already returned to an earlier content, such as an allocation bitmap, may do so again.
+    alternating = {each.offset for each in found if each.before == each.after}
+    return tuple(each for each in found if each.offset not in alternating)
 
 
 def before_images_of(superblock: Superblock) -> VolumeFingerprint:

@@ -212,6 +212,12 @@ def test_guest_does_not_boot_unknown_to_a_standby_that_has_its_last_writes() -> 
     assert world.history[-1] == "a: start refused (peer-unreachable)"
 
 
+def test_guest_reboots_without_quorum_once_its_standby_is_outdated() -> None:
+    world = Cluster()
+    apply_all(world, "quorum lost; memory b full; wait 3; power-off b; guest a reboot; wait 3")
+    assert world.serving(1)
+
+
 # -------------------------------------------------------------------- the death of the engine
 
 

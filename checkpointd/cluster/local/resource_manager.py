@@ -613,9 +613,11 @@ class LocalHost:
         from checkpointd.cluster.local import replica_claim  # imported late, because an idle agent does not need it
 
         info = _as_remote(action.spec.info)
-        if problem := self._check_uplinks(info) or self._readiness().problem(info):
+        readiness = self._readiness()
+        check = readiness.problem_without_blocking if action.required_epoch is None else readiness.problem
+        if problem := self._check_uplinks(info) or check(info):
             raise HypervisorError(f"{info.name} cannot boot here, so it is left to its owner. {problem}")
-        replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch)
+        replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch or 0)
 
     def _readiness(self) -> ReadinessCheck:
         """Raises UsageError."""

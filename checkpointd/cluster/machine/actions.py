@@ -224,7 +224,9 @@ class ClaimWithoutMemory:
     uuid: str
     term: int
     spec: GuestSpec
-    required_epoch: int = 0  # the owner's position in that term, which the volumes must have reached; 0: not known
+    # The owner's position in that term, which the volumes must have reached; 0: it has none. None: the owner is
+    # unreachable, so a boot is tried even if it may fail.
+    required_epoch: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -444,8 +444,9 @@ class _GuestStep:
         owner = self._report_of(self.record.owner)
         is_lost = owner.has_lost_guest if owner else self._has_lasted("owner unreachable", PEER_GRACE)
         is_due = is_lost and self.view.local.secondary_ready  # which a won claim needs
-        position = owner.position if owner else None
-        required = position.number if position and position.term == self.record.term else 0
+        required = None
+        if owner:
+            required = owner.position.number if owner.position and owner.position.term == self.record.term else 0
         return a.ClaimWithoutMemory(self.uuid, self.record.term, self.spec, required) if is_due else None
 
     def _as_other_host(self) -> a.Action | None:

@@ -419,7 +419,7 @@ class ClusterHost(Host):
                 if self.copy_state is not CopyState.INTACT or self.storage != "works" or not self.uplink:
                     return FAULT
                 epoch = self.journal_epoch
-                self.update(lambda old: old.claimed_without_memory(term, epoch, self.boot_id, required=required))
+                self.update(lambda old: old.claimed_without_memory(term, epoch, self.boot_id, required=required or 0))
             case a.Adopt(_, record, peer):
                 self._forget_end(record)
                 self.update(

@@ -160,7 +160,7 @@ class Engine(Process):
         self._tick_machine()
 
     def _store_position(self, position: EpochId) -> None:
-        if self._record.needs_position and self.host.store.condition != "dead":
+        if self._record.standby_may_boot and self.host.store.condition != "dead":
             self.host.stored_position = position
 
     def _tick_machine(self) -> None:

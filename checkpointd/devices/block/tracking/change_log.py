@@ -210,7 +210,8 @@ class ChangeLog:
                     changes = Changes(record, read()) if read else self._recovered(record, volume)
                     record, dirty = changes.record, changes.written()
                     peers = [(each.since, changes.baseline(each).dirty) for each in record.peers if each.since]
-                epochs = {it.session: it.first for each in (*record.peers, record) for it in each.points}
+                points = [*(point for each in record.peers for point in each.points), *record.points]
+                epochs = {each.session: each.first for each in points}
                 since, crash_peer, epochs[record.since] = record.since, record.crash_peer, record.since_epoch
         readings = (
             Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))

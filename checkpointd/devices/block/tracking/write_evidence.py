@@ -62,7 +62,7 @@ class VolumeEvidence(NamedTuple):
     @property
     def extents(self) -> tuple[tuple[int, int], ...]:
         """The offset and length of each sample and recent write, in bytes."""
-        return tuple(dict.fromkeys(each[:2] for each in (*self.samples, *self.recent_writes)))
+        return tuple(dict.fromkeys([each[:2] for each in self.samples] + [each[:2] for each in self.recent_writes]))
 
 
 NO_EVIDENCE: Final = VolumeEvidence(Integrity.UNKNOWN)

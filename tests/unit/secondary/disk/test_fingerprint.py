@@ -166,3 +166,16 @@ def test_recent_writes_of_a_crashed_replica_identify_each_recent_backup(
     found = recent_writes(journal, "xvda", host.image)
     assert RecentWrite(0, 4096, crc32(contents[backup_epoch]), crc32(contents[6])) in found
     assert found[0].before == crc32(contents[5])
+
+
+def test_block_that_alternates_between_two_contents_is_no_recent_write(tmp_path: Path) -> None:
+    host = OwnedHost(tmp_path)
+    host.stand_by()
+    with host.replica(Write("xvda", 0, 4096, b"a" * 4096)) as store:
+        for epoch, fill in enumerate((b"b", b"a", b"b"), 2):
+            store.admit(WriteSet([Write("xvda", 0, 4096, fill * 4096)]))
+            store.commit(EpochId(1, epoch))
+            store.sync()
+    journal = scan_journal(journal_of(tmp_path, WEB), {"xvda": str(host.image)})
+    assert journal
+    assert recent_writes(journal, "xvda", host.image) == ()
