@@ -17,7 +17,7 @@ from checkpointd.daemon import history
 from checkpointd.ha.store import OwnershipStore
 from deploy.demos.rig import Daemon
 from tests.support.harness.processes import command_line, send_signal, until
-from tests.support.oracles.boots import Crash, Loss, Outage, replica_since
+from tests.support.oracles.boots import Crash, Loss, Outage, last_replica
 from tests.support.rigs.namespace_cluster import HOSTS, SETTLE_LIMIT, Cluster, Guest, Host, Repair
 
 COMMANDS = ("switchover", "drain", "undrain")
@@ -107,11 +107,9 @@ class Faults:
             for guest in domains[host]:
                 record = OwnershipStore(host.state_dir, host.name).load(guest.uuid)
                 if record.is_owner:
-                    since = replica_since(each for each in history.read(host.state_dir) if each.uuid == guest.uuid)
+                    replica = last_replica(each for each in history.read(host.state_dir) if each.uuid == guest.uuid)
                     standby = self._names.get(record.standby)
-                    crashes[guest] = Crash(
-                        time=now, host=host.name, term=record.term, standby=standby, replica_since=since
-                    )
+                    crashes[guest] = Crash(time=now, host=host.name, term=record.term, standby=standby, replica=replica)
                     self.crashes[guest].append(crashes[guest])
         return crashes
 

@@ -90,7 +90,7 @@ class VolumeMonitor(Closing):
         compared: set[tuple[str, int]] = set()  # UUID and term
         try:
             while not self._closed.wait(MONITOR_POLL):
-                terms = {guest: it["term"] for guest in self._cluster.guests if (it := _protection(host, guest))}
+                terms = {guest: it["term"] for guest in self._cluster.guests if (it := protection(host, guest))}
                 self._protected[host] = list(terms)
                 for guest, term in terms.items():
                     if (guest.uuid, term) not in compared and self.compare(host, guest):
@@ -100,13 +100,13 @@ class VolumeMonitor(Closing):
 
     def compare(self, owner: Host, guest: Guest) -> bool:
         """Compare the volumes. Returns False unless the guest is protected on this host until that is complete."""
-        if not (status := _protection(owner, guest)):
+        if not (status := protection(owner, guest)):
             return False
         (standby,) = (host for host in self._cluster.hosts if host.link == status["peer"])
         regions = volumes.compare(
             owner.volume(guest),
             standby.volume(guest),
-            lambda: _protection(owner, guest).get("term") == status["term"],
+            lambda: protection(owner, guest).get("term") == status["term"],
             partial(self._diverge, owner, guest) if status["colo"] else lambda: None,
         )
         if regions:
@@ -129,7 +129,7 @@ class VolumeMonitor(Closing):
             thread.join()
 
 
-def _protection(host: Host, guest: Guest) -> dict[str, Any]:
+def protection(host: Host, guest: Guest) -> dict[str, Any]:
     """Return the status of the guest's primary on a host; {} unless that protects the guest."""
     for entry in host.entries("primary"):
         with suppress(CheckpointdError):
@@ -187,7 +187,7 @@ class Campaign:
         crashes = self._fail_site(guest)
         self._cluster.power_on(first)
         for each, crash in crashes.items():
-            if crash.host == first.name or (crash.standby == first.name and crash.replica_since):
+            if crash.host == first.name or (crash.standby == first.name and crash.is_protected):
                 was = "owner" if crash.host == first.name else "standby"
                 self._require_served([each], f"after a site failure, although its {was} {first.name} has returned")
                 self.counts["Guests served by the only host that had returned"][f"their {was}"] += 1
@@ -202,11 +202,11 @@ class Campaign:
         guest.wait_served()  # so that any backup is older than a confirmed write
         crashes = self._fail_site(guest) if whole_site else self._faults.power_off([victim], guest)
         if not whole_site:
-            self._require_served((it for it in crashes if crashes[it].replica_since), "after a power failure")
+            self._require_served((it for it in crashes if crashes[it].is_protected), "after a power failure")
         for each in self._cluster.guests:
             crash = crashes.get(each)
             if crash and crash.host == victim.name:
-                role = ("owner" if whole_site else "former owner") if crash.replica_since else ""
+                role = ("owner" if whole_site else "former owner") if crash.is_protected else ""
             else:
                 role = "standby" if standbys[each.name] == victim.name else ""
             backup = backups.get((victim, each))

@@ -1,7 +1,7 @@
 """Finds the faults that have made the boot of a cluster's guest unavoidable. Pure; times are Unix times.
 
 One failure must never cost a protected guest its memory. So a boot needs the loss of the running guest, and a second
-reason for which no replica could take its place.
+reason for which no replica could take its place. That the owner has given up a replica is no such reason by itself.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from checkpointd.daemon.units import SECOND
 
 # s of faults that can keep a standby from replying for PEER_GRACE. Connections and processes need the rest to recover.
 UNREACHABLE_FOR = PEER_GRACE / SECOND / 2
+CLIENT_WAIT = 0.5  # s for which a request must have waited before its owner may give up the replica; five epochs
 
 
 class BootCause(StrEnum):
     ALONE = "the owner had no standby"
     NO_REPLICA = "the replica was incomplete or invalidated"
+    CLIENT_WAITED = "the replica was given up for a waiting client"
     BOTH_OFF = "both hosts lost power"
     SECONDARY_KILLED = "the standby's secondary was killed"
     UNREACHABLE = "the standby was unreachable"
@@ -46,6 +48,14 @@ class Outage:
     ended: float = math.inf
 
 
+class Replica(NamedTuple):
+    """The last complete replica in an owner's history."""
+
+    since: float  # the start of its sync
+    until: float = math.inf  # it lacks the effect of any request that was sent after this, and was answered
+    given_up: float = math.inf  # when the owner began to invalidate it, or began another term
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crash:
     """The power failure of a host that owns a guest, and has a domain of it."""
@@ -54,7 +64,11 @@ class Crash:
     host: str
     term: int
     standby: str | None
-    replica_since: float | None  # see replica_since()
+    replica: Replica | None
+
+    @property
+    def is_protected(self) -> bool:
+        return is_valid(self.replica)
 
 
 class Event(NamedTuple):
@@ -64,21 +78,30 @@ class Event(NamedTuple):
     host: str
 
 
-def replica_since(events: Iterable[StateChange]) -> float | None:
-    """Return when the sync of the standby's valid replica began; None: there is no such replica. `events`: the history
-    of one guest on its owner.
-    """
-    began, complete, vm_lost = 0.0, False, False
+def last_replica(events: Iterable[StateChange]) -> Replica | None:
+    """Return None if no sync has completed. `events`: the history of one guest on its owner."""
+    began, replica, vm_lost = 0.0, None, False
     for event in events:
-        if event.role == "primary" and event.state in COLO_STATES:
+        is_primary = event.role == "primary"
+        if is_primary and event.state in COLO_STATES:
             vm_lost = event.state == "vm-lost" or (vm_lost and event.before != "vm-lost")
-        elif event.role == "primary" and event.state == PrimaryState.PROTECTED:
-            complete = True
+        elif is_primary and event.state == PrimaryState.PROTECTED:
+            replica = Replica(began)
         elif event.state in (PrimaryState.DISCONNECTED, PrimaryState.HANDED_OVER):
             pass  # the output is blocked, so a complete replica stays valid
-        elif event.role == "primary" or event.state.startswith("term "):
-            began, complete, vm_lost = event.time, False, False
-    return began if complete and not vm_lost else None
+        elif is_primary or event.state.startswith("term "):
+            if replica:
+                keeps = event.state in (PrimaryState.CONNECTING, PrimaryState.SYNCING)
+                until = min(replica.until, replica.since if vm_lost else event.time)
+                replica = Replica(replica.since, until, min(replica.given_up, math.inf if keeps else event.time))
+            began, vm_lost = event.time, False
+    # In COLO mode, output leaves without a checkpoint. Only the secondary VM had its effect.
+    return replica._replace(until=replica.since) if replica and vm_lost else replica
+
+
+def is_valid(replica: Replica | None) -> bool:
+    """Return whether the history alone shows that no output has left without this replica."""
+    return replica is not None and replica.until == math.inf
 
 
 def cause_of(boot: Event, last: Event, crashes: Sequence[Crash], outages: Sequence[Outage]) -> BootCause | None:
@@ -99,13 +122,16 @@ def cause_of(boot: Event, last: Event, crashes: Sequence[Crash], outages: Sequen
         lost_owner = has_lost(last.host, Loss.POWER, last.time) or was_unreachable({last.host, boot.host}, last.time)
         return BootCause.TAKEOVER if lost_replica and lost_owner and boot.host != last.host else None
     crash = max(crashes, key=lambda each: each.term)  # any other host had an obsolete domain
+    if (replica := crash.replica) is None or last.time > replica.until:  # the guest has replied without a replica
+        return BootCause.NO_REPLICA if crash.standby else BootCause.ALONE
+    given_up = replica.given_up if crash.standby else min(replica.given_up, crash.time)
+    if last.time + CLIENT_WAIT <= given_up <= crash.time:  # the client sends each request after the last reply
+        return BootCause.CLIENT_WAITED
     if crash.standby is None:
-        return BootCause.ALONE
-    if crash.replica_since is None:
-        return BootCause.NO_REPLICA
-    if has_lost(crash.standby, Loss.POWER, crash.replica_since):
+        return None
+    if has_lost(crash.standby, Loss.POWER, replica.since):
         return BootCause.BOTH_OFF
-    if has_lost(crash.standby, Loss.SECONDARY, crash.replica_since):
+    if has_lost(crash.standby, Loss.SECONDARY, replica.since):
         return BootCause.SECONDARY_KILLED
     is_unreachable = boot.host == crash.host and was_unreachable({crash.standby}, crash.time)
     return BootCause.UNREACHABLE if is_unreachable else None

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 import pytest
 
 from checkpointd.daemon.history import StateChange
-from tests.support.oracles.boots import BootCause, Crash, Event, Loss, Outage, cause_of, replica_since
+from tests.support.oracles.boots import BootCause, Crash, Event, Loss, Outage, Replica, cause_of, last_replica
 
 # The guest is protected by b from a sync at time 10, and has replied last at time 19. It boots at time 40.
-CRASH = Crash(time=20, host="a", term=5, standby="b", replica_since=10)
+CRASH = Crash(time=20, host="a", term=5, standby="b", replica=Replica(10))
 OWNER_OFF = Outage("a", Loss.POWER, 20)
 
 
@@ -21,8 +22,13 @@ def cause(crashes: list[Crash], *outages: Outage) -> BootCause | None:
 @pytest.mark.parametrize(
     ("crash", "outages", "expected"),
     [
-        (replace(CRASH, standby=None), [], BootCause.ALONE),
-        (replace(CRASH, replica_since=None), [], BootCause.NO_REPLICA),
+        (replace(CRASH, standby=None, replica=None), [], BootCause.ALONE),
+        (replace(CRASH, standby=None, replica=Replica(10, 18, 18)), [], BootCause.ALONE),
+        (replace(CRASH, replica=None), [], BootCause.NO_REPLICA),
+        (replace(CRASH, replica=Replica(10, 18)), [], BootCause.NO_REPLICA),
+        (replace(CRASH, replica=Replica(10, 19.1, 19.9)), [], BootCause.CLIENT_WAITED),
+        (replace(CRASH, standby=None), [], BootCause.CLIENT_WAITED),
+        (replace(CRASH, replica=Replica(10, 19.1)), [Outage("b", Loss.SECONDARY, 19)], BootCause.SECONDARY_KILLED),
         (CRASH, [Outage("b", Loss.POWER, 20)], BootCause.BOTH_OFF),
         (CRASH, [Outage("b", Loss.SECONDARY, 19.5)], BootCause.SECONDARY_KILLED),
         (CRASH, [Outage("b", Loss.CONTACT, 22, 25), Outage("b", Loss.CONTACT, 24, 28)], BootCause.UNREACHABLE),
@@ -46,6 +52,19 @@ def test_boot_beside_a_valid_replica_has_no_cause(outages: list[Outage]) -> None
     assert cause([CRASH], *outages) is None
 
 
+@pytest.mark.parametrize(
+    "crash",
+    [
+        pytest.param(replace(CRASH, replica=Replica(10, 19.1)), id="engine-restarted"),
+        pytest.param(replace(CRASH, replica=Replica(10, 19.1, 19.1)), id="invalidated-at-once"),
+        pytest.param(replace(CRASH, standby=None, replica=Replica(10, 19.1, 19.1)), id="standby-removed-at-once"),
+        pytest.param(replace(CRASH, time=19.1, standby=None), id="removed-only-in-etcd"),
+    ],
+)
+def test_boot_has_no_cause_if_no_output_has_left_or_waited_since_the_last_ack(crash: Crash) -> None:
+    assert cause([crash]) is None
+
+
 def test_crash_that_the_memory_has_survived_is_no_cause() -> None:
     assert cause([replace(CRASH, time=18, standby=None)]) is None
 
@@ -63,22 +82,26 @@ def test_lost_secondary_is_a_cause_only_for_a_standby_that_also_loses_its_owner(
 
 
 @pytest.mark.parametrize(
-    ("states", "since"),
+    ("states", "expected"),
     [
-        ("connecting,syncing,protected", 1),
-        ("syncing,protected,colo,disconnected,protected,handed-over", 0),
-        ("syncing,protected,invalidating,syncing,protected", 3),
-        ("syncing,protected,colo,vm-lost,remus", 0),
+        ("connecting,syncing,protected", Replica(1)),
+        ("syncing,protected,colo,disconnected,protected,handed-over", Replica(0)),
+        ("syncing,protected,invalidating,syncing,protected", Replica(3)),
+        ("syncing,protected,colo,vm-lost,remus", Replica(0)),
         ("syncing,disconnected", None),
-        ("syncing,protected,invalidating", None),
-        ("syncing,protected,colo,vm-lost", None),
-        ("syncing,protected,term 7", None),
+        ("syncing,protected,connecting,syncing", Replica(0, 2, inf)),
+        ("syncing,protected,connecting,invalidating,connecting", Replica(0, 2, 3)),
+        ("syncing,protected,colo,vm-lost", Replica(0, 0, inf)),
+        ("syncing,protected,colo,vm-lost,term 7", Replica(0, 0, 4)),
+        ("syncing,protected,term 7", Replica(0, 2, 2)),
     ],
 )
-def test_replica_is_valid_from_protected_until_output_can_leave_without_it(states: str, since: int | None) -> None:
+def test_replica_is_valid_from_protected_until_output_can_leave_without_it(
+    states: str, expected: Replica | None
+) -> None:
     names = states.split(",")
     events = [
         StateChange("agent" if "term" in state else "primary", "g", "u", before, state, "", time)
         for time, (before, state) in enumerate(zip(["", *names], names, strict=False))
     ]
-    assert replica_since(events) == since
+    assert last_replica(events) == expected

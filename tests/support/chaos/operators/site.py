@@ -37,7 +37,7 @@ from tests.support.chaos.operators.ledger import Ledger
 from tests.support.harness.files import find_files
 from tests.support.harness.processes import becomes_true, command_line, send_signal
 from tests.support.oracles import volumes
-from tests.support.oracles.boots import replica_since
+from tests.support.oracles.boots import is_valid, last_replica
 from tests.support.rigs.fork_server import running
 from tests.support.rigs.kv_clients import Addresses, RecordingTransport
 from tests.support.rigs.machines import Machine, is_gone, run
@@ -279,7 +279,7 @@ class Site(Deployment, ABC):
         events = [each for each in history.read(owner.state_dir) if each.uuid == self.guest.uuid]
         for host in hosts:
             host.power_off()
-        return confirmed and replica_since(events) is not None
+        return confirmed and is_valid(last_replica(events))
 
     @abstractmethod
     def require_service(self, standby: Machine) -> None:
