@@ -5,14 +5,18 @@ from __future__ import annotations
 import json
 import os
 import random
+import shutil
+import subprocess
 import sys
+import tempfile
 import time
 import traceback
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Self, TypeVar
+from pathlib import Path
+from typing import Any, Self, TypeVar
 
 import pytest
 
@@ -20,6 +24,7 @@ from tests.support import ROOT
 from tests.support.docs import report
 from tests.support.docs.tables import number
 from tests.support.measurement.host_info import commit
+from tests.support.rigs.machines import WITH_PARENT
 
 OPTIONS_VARIABLE = "CAMPAIGN_OPTIONS"  # Options as JSON; unlike pytest's arguments, it reaches a test in a box
 CLEAN_ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}  # with the product's timeouts
@@ -86,6 +91,22 @@ class Run:
         if len(seeds) > 1:
             self._seeds = f"{seeds[0]} to {seeds[-1]}"
         return seeds
+
+    def module(self, name: str, *arguments: str) -> dict[str, Any]:
+        """Run a module with a new directory, these arguments and --minutes. Add the `violations` of the JSON object
+        that it prints, and return that object. The directory is kept after a violation. Thread-safe.
+        """
+        directory = Path(tempfile.mkdtemp(prefix="campaign", dir="/tmp"))  # it must outlast deploy/test
+        words = name, str(directory), *arguments, f"--minutes={self.options.minutes}"
+        with (directory / "faults.log").open("w") as log:
+            command = [*WITH_PARENT, sys.executable, "-m", *words]
+            done = subprocess.run(command, env=CLEAN_ENVIRONMENT, stdout=subprocess.PIPE, stderr=log, check=False)
+        result: dict[str, Any] = {} if done.returncode else json.loads(done.stdout)
+        if violations := result.get("violations", [(directory / "faults.log").read_text()[-4000:]]):
+            self.violations.append("\n".join([f"{' '.join(arguments)}, with its logs in {directory}:", *violations]))
+        else:
+            shutil.rmtree(directory)
+        return result
 
     def require_count(self, reached: int) -> None:
         """Fail unless the operations or faults of all seeds amount to --count."""

@@ -5,22 +5,16 @@ The log of the faults and the hosts' logs are kept in /tmp after a violation.
 
 from __future__ import annotations
 
-import json
 import math
-import shutil
 import statistics
-import subprocess
-import sys
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
-from tests.campaign.runs import CLEAN_ENVIRONMENT, Run
+from tests.campaign.runs import Run
 from tests.support.chaos.cluster_campaign import Result
 from tests.support.harness.prerequisites import missing, skip_if
-from tests.support.rigs.machines import WITH_PARENT, unsupported_reason
+from tests.support.rigs.machines import unsupported_reason
 
 # The number of faults after which each of these must have occurred, also on a busy machine: by line of the report.
 DUE_AFTER = {
@@ -35,21 +29,8 @@ DUE_AFTER = {
 
 
 def run_seed(run: Run, seed: int) -> Result:
-    directory = Path(tempfile.mkdtemp(prefix="cluster", dir="/tmp"))  # it must outlast deploy/test
     faults = math.ceil(run.options.count / run.options.seeds) or math.inf
-    options = str(directory), f"--seed={seed}", f"--faults={faults}", f"--minutes={run.options.minutes}"
-    command = [*WITH_PARENT, sys.executable, "-m", "tests.support.chaos.cluster_campaign", *options]
-    with (directory / "faults.log").open("w") as log:
-        done = subprocess.run(command, env=CLEAN_ENVIRONMENT, stdout=subprocess.PIPE, stderr=log, check=False)
-    if done.returncode:
-        result = Result(violations=[(directory / "faults.log").read_text()[-4000:]])
-    else:
-        result = Result(**json.loads(done.stdout))
-    if result.violations:
-        run.violations.append("\n".join([f"seed {seed}, with its logs in {directory}:", *result.violations]))
-    else:
-        shutil.rmtree(directory)
-    return result
+    return Result(**run.module("tests.support.chaos.cluster_campaign", f"--seed={seed}", f"--faults={faults}"))
 
 
 @pytest.mark.campaign

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import patch
@@ -10,7 +11,7 @@ from unittest.mock import patch
 from checkpointd.daemon import history
 from checkpointd.ha.term import Cause
 from tests.support.harness.processes import until
-from tests.support.rigs.namespace_cluster import SETTLE_LIMIT, Cluster, Guest, Host
+from tests.support.rigs.namespace_cluster import SETTLE_LIMIT, WITNESS, Cluster, Guest, Host
 
 COMMAND_LIMIT = 900.0  # s; a drain waits for several slow syncs, one after the other
 # No host fails, so only a busy machine could make one of these expire.
@@ -27,13 +28,17 @@ heartbeat = "500ms"
 
 
 class MaintainedCluster(Cluster):
-    def __init__(self, directory: Path, hosts: int = 3, timeouts: str = TIMEOUTS) -> None:
+    def __init__(
+        self, directory: Path, hosts: int = 3, timeouts: str = TIMEOUTS, members: Sequence[str] = (WITNESS,)
+    ) -> None:
         self._config, self._systemctl = directory / "checkpointd.toml", directory / "bin/systemctl"
         self._config.write_text(timeouts)
         self._systemctl.parent.mkdir()
-        self._systemctl.write_text("#!/bin/sh\necho stopping\n")
+        job = '[ "$1" = list-jobs ] && echo "412 $TARGET start waiting"'
+        self._systemctl.write_text(f"#!/bin/sh\n{job} || echo stopping\n")
         self._systemctl.chmod(0o755)
-        super().__init__(directory, hosts, environment={"CHECKPOINTD_CONFIG": str(self._config)}, faulty_storage=False)
+        environment = {"CHECKPOINTD_CONFIG": str(self._config)}
+        super().__init__(directory, hosts, members=members, environment=environment, faulty_storage=False)
         for host in self.hosts:
             host.command_limit = COMMAND_LIMIT
 
@@ -45,24 +50,26 @@ class MaintainedCluster(Cluster):
 
     def shut_down(self, host: Host) -> None:
         """Do what systemd does at a shutdown, and wait until each guest has served its client without the host."""
-        with patch.dict(host.environment, PATH=f"{self._systemctl.parent}:{os.environ['PATH']}"):
-            host.run("drain", "--shutdown")
+        self._drain(host, "reboot.target")
         host.power_off()
         for guest in self.guests:
             guest.wait_served()
 
     def power_down(self, *hosts: Host) -> None:
         """Do what systemd does at a poweroff, on these hosts at the same time."""
-        job = "412 poweroff.target start waiting"
-        self._systemctl.write_text(f"#!/bin/sh\n[ $1 = list-jobs ] && echo {job} || echo stopping\n")
 
         def run(host: Host) -> None:
-            with patch.dict(host.environment, PATH=f"{self._systemctl.parent}:{os.environ['PATH']}"):
-                host.run("drain", "--shutdown")
+            self._drain(host, "poweroff.target")
+            host.stop("agent", "primary", "secondary")
             host.power_off()
 
         with ThreadPoolExecutor() as pool:
             list(pool.map(run, hosts))
+
+    def _drain(self, host: Host, target: str) -> None:
+        """Run the agent's ExecStop while systemd has a job for this target."""
+        with patch.dict(host.environment, PATH=f"{self._systemctl.parent}:{os.environ['PATH']}", TARGET=target):
+            host.run("drain", "--shutdown")
 
     def boot(self, host: Host) -> None:
         """Power a host on, and wait only for its agent. The guests are not protected by it yet."""

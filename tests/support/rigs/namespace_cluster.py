@@ -41,7 +41,7 @@ from tests.support.harness.prerequisites import failure_of, missing, skip_if
 from tests.support.harness.processes import TIMEOUT, command_line, send_signal, until
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.rigs.faulty_storage import FaultyStorage
-from tests.support.rigs.machines import BOX, WITH_PARENT, Machine, create_bridge, run, unsupported_reason
+from tests.support.rigs.machines import BOX, WITH_PARENT, Machine, create_bridge, is_gone, run, unsupported_reason
 
 HOSTS = ("alpha", "beta", "gamma")
 WITNESS = "witness"
@@ -120,9 +120,21 @@ class Host(Machine):
         self.plug(kind, up=False)
         return lambda: self.plug(kind, up=True)
 
+    def pids_of(self, command: str) -> list[int]:
+        """Return the processes of a command: `agent`, `primary`, `secondary` or `guest`."""
+        return [pid for pid, _ in self.pids() if f" {command} " in command_line(pid)]
+
+    def stop(self, *commands: str) -> None:
+        """End the processes of one command after the other with SIGTERM, as systemd does."""
+        for command in commands:
+            for pid in (pids := self.pids_of(command)):
+                send_signal(pid, signal.SIGTERM)
+            for pid in pids:
+                until(functools.partial(is_gone, pid), f"the exit of the {command} on {self.name}")
+
     def freeze(self, command: str) -> Repair:
-        """Stop each process of a command: `agent`, `primary`, `secondary` or `guest`."""
-        pids = [pid for pid, _ in self.pids() if f" {command} " in command_line(pid)]
+        """Suspend each process of a command."""
+        pids = self.pids_of(command)
         assert pids, f"no {command} runs on {self.name}"
 
         def send(number: int) -> None:
