@@ -459,6 +459,8 @@ class PrimaryService:
             waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns
             storage_waiting = self._storage is not None and self._storage.is_waiting
             ack = self._peer.heartbeat_ack
+            if ack and self._position:  # not in _on_message(), which receives each synced epoch only once
+                self._position.synced(ack.synced_epoch, self._ticked_ns)
             event = e.Tick(
                 last_contact_ns,
                 sent,
@@ -677,8 +679,6 @@ class PrimaryService:
         match message := received.message:
             case messages.HeartbeatAck():
                 self._checkpointer.synced(message.synced_epoch)
-                if self._position:
-                    self._position.synced(message.synced_epoch, self._clock())
             case messages.HelloAck():
                 self._buffers.limit_arena(arena_pages_within(message.epoch_limit_bytes, self._ring_bytes))
             case messages.RegionsReply() | messages.HolesReply() if self._comparer:

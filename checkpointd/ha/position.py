@@ -55,7 +55,7 @@ class PositionWriter:
         self._epoch = self._due = 0
 
     def synced(self, epoch: int, now: int) -> None:
-        """Take HeartbeatAck.synced_epoch. A later heartbeat repeats an epoch that is not stored yet."""
+        """Take HeartbeatAck.synced_epoch. Call this regularly, because an epoch may be too early to be stored."""
         if epoch > self._epoch and now >= self._due:
             self._due = now + INTERVAL
             self._advance(epoch)
