@@ -1,4 +1,4 @@
-"""A crashed guest, and cloned, reinstalled and moved hosts, with real agents, daemons and etcd."""
+"""Crashes, site failures, and hosts that are rolled back, cloned, reinstalled or moved, with real daemons and etcd."""
 
 from __future__ import annotations
 
@@ -16,16 +16,26 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.ha import requests
+from checkpointd.ha.position import load_position
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig, wait_ready
-from tests.support.harness.processes import TIMEOUT, until
-from tests.support.rigs.cluster_clocks import use_skipping_clocks
+from deploy.demos.embedded import erase_volatile
+from tests.support.harness.clock import ON_REQUEST
+from tests.support.harness.processes import TIMEOUT, becomes_true, send_signal, until
+from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks
 from tests.support.rigs.etcd import client_of
+from tests.support.rigs.host_crash import move_to_earlier_boot
+from tests.support.rigs.snapshot_disk import SnapshotDisk
 
 pytestmark = pytest.mark.slow
 
 SEQUENCE = itertools.count(1)
+# As for a large guest, a primary expects its sync to exceed --max-output-delay. That sync never ends.
+ENDLESS_SYNC = (
+    "from checkpointd.primary.machine import machine, policy\n"
+    "policy.COMPARE_NS = 10**9; machine.PrimaryMachine._next_arena = lambda self: None"
+)
 
 
 @pytest.fixture
@@ -63,7 +73,7 @@ def save(guest: DomainInfo, value: str) -> None:
     ask(guest, "save k")
 
 
-def wait_guest(host: ClusterHost, advice: str = "", **fields: object) -> dict[str, Any]:
+def wait_guest(host: ClusterHost, advice: str = "", /, **fields: object) -> dict[str, Any]:
     """Return the first status in which the guest has these fields, and `advice` in its detail."""
 
     def matches(status: dict[str, Any]) -> bool:
@@ -82,6 +92,131 @@ def power_off(rig: ClusterRig, host: ClusterHost) -> None:
     with client_of(rig.etcd) as client:
         key = store.HEARTBEATS + Membership.require(state_dir(host)).host
         client.transaction((), [etcd.delete(key)], cluster_id=None)
+
+
+def volume(host: ClusterHost, guest: DomainInfo) -> bytes:
+    return host.hypervisor.volume_paths(guest)["disk"].read_bytes()
+
+
+def boot_after_waiting(host: ClusterHost) -> None:
+    """Expire a host's wait for the other one, until it has booted the guest."""
+    clock = clock_of(host, "agent")
+
+    def has_booted() -> bool:
+        clock.jump()  # expire() would take half a minute, because an idle agent has few ticks
+        return becomes_true(host.hypervisor.domains, 1.0)
+
+    until(has_booted, f"the boot on {host.name}")
+
+
+def kill_engine(host: ClusterHost) -> None:
+    (engine,) = host.entries("primary")
+    send_signal(engine.pid)
+    until(lambda: engine not in host.entries("primary"), "the exit of the primary")
+
+
+@pytest.fixture
+def standby_disk(short_tmp_path: Path) -> Iterator[SnapshotDisk]:
+    """It has beta's state directory and volumes."""
+    with SnapshotDisk(short_tmp_path / "beta") as disk:
+        yield disk
+
+
+@pytest.fixture
+def rolled_back(standby_disk: SnapshotDisk, rig: ClusterRig, web: DomainInfo) -> None:
+    """Both hosts are off. alpha has k=newest, and beta was rolled back to k=old within its term."""
+    alpha, beta = rig.hosts.values()
+    records = alpha.hypervisor.records(alpha.state_dir)
+
+    def position() -> int:
+        found = load_position(records.host_dir, records.load(web.uuid))
+        return found.number if found else 0
+
+    until(lambda: b"old" in volume(beta, web), "the flush")
+    standby_disk.take_snapshot()
+    ask(web, "get k")  # its epoch is later than any in the snapshot
+    epoch = alpha.status("primary")["acked_epoch"]
+    save(web, "newest")
+    until(lambda: position() > epoch, "the owner's position")
+    for host in (beta, alpha):
+        power_off(rig, host)
+    move_to_earlier_boot(alpha.directory)
+    standby_disk.roll_back()
+    erase_volatile(beta.run_dir)
+    assert b"newest" not in volume(beta, web)
+
+
+@pytest.mark.usefixtures("rolled_back")
+def test_rolled_back_standby_leaves_the_guest_to_its_owner_and_is_resynced(rig: ClusterRig, web: DomainInfo) -> None:
+    alpha, beta = rig.hosts.values()
+    alpha.power_on()
+    beta.power_on()
+    until(lambda: "probably rolled back" in beta.logs(), "the refusal of beta's claim")
+    boot_after_waiting(alpha)
+    wait_guest(beta, state="protected", host="alpha")
+    assert ask(web, "get k") == "newest"
+    until(lambda: volume(beta, web) == volume(alpha, web), "equal volumes")
+
+
+@pytest.mark.usefixtures("rolled_back")
+def test_rolled_back_standby_that_has_booted_alone_never_overwrites_the_owner(rig: ClusterRig, web: DomainInfo) -> None:
+    alpha, beta = rig.hosts.values()
+    newest = volume(alpha, web)
+    beta.power_on()
+    boot_after_waiting(beta)
+    save(web, "diverged")  # in the only region that alpha has samples of
+    alpha.power_on()
+    records = alpha.hypervisor.records(alpha.state_dir)
+    until(lambda: records.load(web.uuid).conflict or volume(alpha, web) != newest, "the resync or its refusal")
+    assert volume(alpha, web) == newest
+    assert "Split brain" in beta.call("status").stdout
+
+
+def test_site_failure_with_a_write_in_flight_needs_no_command(rig: ClusterRig, web: DomainInfo) -> None:
+    alpha, beta = rig.hosts.values()
+    until(lambda: b"old" in volume(beta, web), "the flush")
+    power_off(rig, beta)
+    for request in ("set k unconfirmed", "save k"):
+        send(web, request).close()
+    until(lambda: b"unconfirmed" in volume(alpha, web), "the write")
+    power_off(rig, alpha)
+    move_to_earlier_boot(alpha.directory)
+    alpha.power_on()
+    boot_after_waiting(alpha)
+    beta.power_on()
+    wait_guest(beta, state="protected", host="alpha")
+    until(lambda: volume(beta, web) == volume(alpha, web), "equal volumes")
+
+
+def test_killed_engine_is_restarted_in_its_term_and_serves_a_waiting_client(rig: ClusterRig, web: DomainInfo) -> None:
+    alpha = rig.hosts["alpha"]
+    term = alpha.status("primary")["term"]
+    kill_engine(alpha)
+    assert ask(web, "get k") == "old"
+    assert alpha.status("primary")["term"] == term
+
+
+@pytest.fixture
+def patch_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Each process of a later rig runs this file at its start."""
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    return tmp_path / "sitecustomize.py"
+
+
+def test_restarted_engine_keeps_the_replica_of_a_large_guest_until_a_client_waits(
+    patch_file: Path, rig: ClusterRig
+) -> None:
+    alpha, beta = rig.hosts.values()
+    web = alpha.create_guest("web", "--memory", "8MiB", "--disk", "1MiB")
+    alpha.run("protect", "web", "--max-output-delay", ON_REQUEST)
+    save(web, "old")
+    patch_file.write_text(ENDLESS_SYNC)
+    kill_engine(alpha)
+    until(lambda: alpha.status("primary").get("state") == "syncing", "the new session")
+    records = beta.hypervisor.records(beta.state_dir)
+    assert records.load(web.uuid).up_to_date
+    assert ask(web, "get k") == "old"  # long before --max-output-delay
+    assert not records.load(web.uuid).up_to_date
 
 
 def test_crashed_guest_is_booted_protected_and_reported(rig: ClusterRig, web: DomainInfo) -> None:

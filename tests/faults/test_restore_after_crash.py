@@ -1,7 +1,7 @@
 """With real daemons: both hosts lose power, and the owner's volume is rolled back while it is off.
 
-Each region that the guest has written is dirty, so the owner's own samples show nothing. test_change_logs.py has the
-restores after a failover.
+Each region that the guest has written is dirty, so the owner's own samples show nothing. The evidence is a block that
+has returned to its earlier content. test_change_logs.py has the restores after a failover.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from deploy.demos.cluster_rig import ClusterRig
 from tests.support.harness.processes import until
 from tests.support.rigs.disk_counter import count_on
 from tests.support.rigs.embedded_hosts import NAME, Hosts, assert_refused, assert_split_brain, protected, two_hosts
-from tests.support.rigs.host_crash import is_in_sync, move_to_earlier_boot
+from tests.support.rigs.host_crash import move_to_earlier_boot
 
 pytestmark = pytest.mark.slow
 
@@ -32,13 +32,21 @@ def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
         yield both
 
 
+def write_after_backup(hosts: Hosts) -> bytes:
+    """Return the backup. The replica has had its content, which two writes in one flush would prevent."""
+    alpha, beta = hosts
+    until(lambda: beta.has("old"), "the first flush")
+    backup = alpha.volume.read_bytes()
+    alpha.write("newest")
+    until(lambda: beta.has("newest"), "the second flush")
+    return backup
+
+
 def lose_site(hosts: Hosts, *, restore: bool, unconfirmed: str = "") -> None:
     alpha, beta = hosts
     alpha.patch(ONE_ROUND)
     protected(alpha, beta)
-    backup = alpha.volume.read_bytes()
-    alpha.write("newest")
-    until(lambda: beta.has("newest") and is_in_sync(alpha.state), "the flush")
+    backup = write_after_backup(hosts)
     beta.power_off()
     if unconfirmed:
         alpha.send_command(f"set other {unconfirmed}")
@@ -60,26 +68,12 @@ def test_restored_owner_with_a_reachable_standby_does_not_boot(hosts: Hosts) -> 
     assert beta.read() == "newest"
 
 
-@pytest.mark.parametrize("where", [(1 << 20) - 1, (2 << 20) - 1])
-def test_crashed_owner_that_differs_outside_all_samples_does_not_boot(hosts: Hosts, where: int) -> None:
-    """So does a snapshot from between two writes of the last epoch, of which the replica samples only one."""
-    alpha, beta = hosts
-    lose_site(hosts, restore=False)
-    content = bytearray(alpha.volume.read_bytes())
-    content[where] ^= 1
-    alpha.volume.write_bytes(content)
-    beta.start_secondary()
-    assert_refused(alpha.try_boot(), f"checkpointd failover {NAME} --force")
-
-
 @pytest.mark.parametrize("restarts", [False, True])
 def test_restore_is_detected_if_the_engine_has_ended_between_the_two_failures(hosts: Hosts, *, restarts: bool) -> None:
     alpha, beta = hosts
     alpha.patch(ONE_ROUND)
     _, primary, _ = protected(alpha, beta)
-    backup = alpha.volume.read_bytes()
-    alpha.write("newest")
-    until(lambda: beta.has("newest") and is_in_sync(alpha.state), "the flush")
+    backup = write_after_backup(hosts)
     beta.power_off()
     primary.kill()
     if restarts:
@@ -105,38 +99,17 @@ def test_restored_owner_that_has_booted_alone_never_overwrites_the_replica(hosts
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
-def test_owner_that_has_overwritten_every_sample_does_not_overwrite_the_replica(hosts: Hosts) -> None:
-    alpha, beta = hosts
-    lose_site(hosts, restore=True)
-    alpha.run("standalone", NAME, "--force")
-    alpha.boot()
-    alpha.write("later")
-    beta.start_secondary()
-    assert_split_brain(alpha, beta, "newest")
-
-
-def test_crashed_owner_with_an_unreplicated_write_is_protected_again_after_an_override(hosts: Hosts) -> None:
-    alpha, beta = hosts
-    lose_site(hosts, restore=False, unconfirmed="later")
-    beta.start_secondary()
-    assert_refused(alpha.try_boot(), f"checkpointd standalone {NAME} --force")
-    alpha.run("standalone", NAME, "--force")
-    alpha.boot()
-    assert (alpha.read(), alpha.has("later")) == ("newest", True)
-    alpha.shut_down(alpha.protect(beta))
-    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
-
-
+@pytest.mark.parametrize("unconfirmed", ["", "later"], ids=["idle", "write in flight"])
 @pytest.mark.parametrize("standby", ["first", "after the boot"])
-def test_intact_owner_boots_and_is_protected_again(hosts: Hosts, standby: str) -> None:
+def test_intact_owner_boots_and_is_protected_again(hosts: Hosts, standby: str, unconfirmed: str) -> None:
     alpha, beta = hosts
-    lose_site(hosts, restore=False)
+    lose_site(hosts, restore=False, unconfirmed=unconfirmed)
     if standby == "first":
         beta.start_secondary()
     else:
         alpha.run("standalone", NAME, "--force")
     alpha.boot()
-    assert alpha.read() == "newest"
+    assert (alpha.read(), alpha.has(unconfirmed)) == ("newest", True)
     if standby != "first":
         beta.start_secondary()
     alpha.shut_down(alpha.protect(beta))
@@ -155,9 +128,10 @@ def test_restored_owner_of_a_cluster_does_not_overwrite_a_standby_that_returns_l
         volume, replica = (host.hypervisor.volume_paths(info)["disk"] for host in (alpha, beta))
         count_on(alpha)
         backup = volume.read_bytes()
+        until(lambda: replica.read_bytes() == backup, "the first flush")
         count_on(alpha)
         newest = volume.read_bytes()
-        until(lambda: replica.read_bytes() == newest and is_in_sync(alpha.directory), "the flush")
+        until(lambda: replica.read_bytes() == newest, "the second flush")
         beta.power_off()
         alpha.power_off()
         move_to_earlier_boot(alpha.directory)

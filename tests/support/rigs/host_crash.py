@@ -14,11 +14,6 @@ def change_logs(directory: Path) -> list[ChangeLog]:
     return [ChangeLog(path.parents[1], *path.stem.split(".")) for path in find_files(directory, "*.changes")]
 
 
-def is_in_sync(directory: Path) -> bool:
-    """Return whether a change log below a directory shows its standby as in sync."""
-    return any((record := log.load()) and record.in_sync for log in change_logs(directory))
-
-
 def move_to_earlier_boot(directory: Path, *, sampled: bool = True) -> None:
     """Give the change logs below a directory another boot ID, so that the kernel shows no later write to their volumes.
     `sampled`: False is the same as if the guest had overwritten each sample.
