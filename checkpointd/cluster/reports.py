@@ -174,6 +174,7 @@ class GuestReport:
     up_to_date: bool = False  # as in Ownership
     position: EpochId | None = None  # of its copy, while it has no domain: see ha/position.py
     boots_from_disks: tuple[EpochId, ...] = ()  # in the history of its copy: see ha/ownership.py
+    pending_boots: tuple[EpochId, ...] = ()  # the last of those, until the start gate has admitted a domain
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
     volumes: Mapping[str, VolumeReport] = field(default_factory=dict)  # by disk
     domain: DomainState = DomainState.ABSENT

@@ -325,6 +325,11 @@ class Ownership:
         return self.arbiter is ArbiterKind.CLUSTER
 
     @property
+    def pending_boots(self) -> tuple[EpochId, ...]:
+        """Those of boots_from_disks() since which no guest has had the volumes."""
+        return boots_from_disks(tuple({each.generation for each in self.volumes}))
+
+    @property
     def never_ran(self) -> bool:
         """Whether a failover has made this host the owner, and the guest has not run here since."""
         failover = self.failover

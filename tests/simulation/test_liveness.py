@@ -106,6 +106,15 @@ def test_owner_that_returns_after_the_boot_of_older_disks_is_reported_and_not_ov
     assert world.host("b").survey().guests[0].split_brain is None
 
 
+def test_older_disks_that_have_not_booted_yet_do_not_boot_beside_the_newer_ones() -> None:
+    world = Cluster()
+    apply_all(world, f"{ROLLED_BACK}; toolstack b fails; power-on b; wait 30; power-on a; wait 5")
+    apply_all(world, "toolstack b works; power-on c; wait 30")
+    assert world.host("b").problem == "split-brain"
+    world.apply("recover")
+    assert world.host("a").domain
+
+
 # -------------------------------------------------------------------- an override
 
 

@@ -356,6 +356,7 @@ class LocalHost:
             up_to_date=record.up_to_date,
             position=load_position(self.records.host_dir, record) if domain.state is DomainState.ABSENT else None,
             boots_from_disks=boots_from_disks(record.generations),
+            pending_boots=record.pending_boots,
             split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )

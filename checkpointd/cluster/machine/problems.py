@@ -110,6 +110,14 @@ def stale_state(name: str, term: int) -> Problem:
     )
 
 
+def older_copy(host: str) -> Problem:
+    return Problem(
+        "split-brain",
+        f"The owner's disks were rolled back, and {host} has later writes, so the guest is not booted.",
+        "Choose the copy to keep. See `checkpointd runbook split-brain`.",
+    )
+
+
 def crash_loop(crashes: int, delay_s: int) -> Problem:
     return Problem(
         "guest-crashed",

@@ -632,7 +632,7 @@ class _GuestStep:
         if not self.in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
         has_domain = former is not None and former.domain in (DomainState.RUNNING, DomainState.PAUSED)
-        if previous and former and (has_domain or is_ahead(former.position, local.boots_from_disks)):
+        if previous and former and (has_domain or is_ahead(former.position, local.pending_boots)):
             # The last report of a host that has just failed lasts for seconds, and shows an earlier term.
             is_recent = former.stored is not None and former.stored.record == self.record
             if not (is_recent or self._has_lasted("former owner reachable", PEER_GRACE)):
@@ -736,6 +736,9 @@ class _GuestStep:
             return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         if not self.view.quorum and record.cause is Cause.BOOT:
             return self._blocked(problems.NO_QUORUM)  # the guest may have been stopped since
+        for host in self.view.peers:
+            if is_ahead((self._report_of(host) or NO_REPORT).position, local.pending_boots):
+                return self._blocked(problems.older_copy(self._name_of(host)))
         spec, failed = replace(lifecycle.on_owner(self.spec, self.view.host), ended=None), self.in_term.failed_boot
         if self.view.quorum:  # an override must boot the guest without this write
             spec = lifecycle.start_handled(spec)

@@ -182,6 +182,9 @@ class Cluster(World):
     def operate(self) -> None:
         if self.oracles.abandoned is not None:
             site.resolve_split_brain(self)
+        for host in self.hosts:
+            if host.problem == "split-brain" and host.record.is_owner:
+                site.keep_newer_copy(self, host)
         while self.oracles.diverged:
             site.discard(self.host(self.oracles.diverged.pop().name))
 
@@ -352,6 +355,7 @@ class ClusterHost(Host):
             problem=self.agent.reconciler.problem(UUID) if self.agent else None,
             position=self.probe.evidence.position if state is DomainState.ABSENT else None,
             boots_from_disks=boots_from_disks(record.generations),
+            pending_boots=record.pending_boots,
             split_brain=record.conflict,
             has_volumes=bool(record.volumes),
             volumes={"xvda": VolumeReport(allocated=0)} if record.volumes else {},  # maintenance.py has the sizes

@@ -29,6 +29,7 @@ class Excuse(Enum):
     OUTDATED = "The owner has continued without this copy, and cannot send its disks. It may have confirmed writes."
     NO_ARBITER = "Without a quorum or a fence, the other host may be running the guest."
     ONE_OF_A_PAIR = "A host of a pair that has lost its memory cannot tell what the other has done since."
+    DAMAGED = "The guest has received I/O errors, so a standby that is down may have the only sound copy."
     UNRESOLVED_HANDOVER = "The other host may have run the guest after a switchover, and does not reply."
 
 
@@ -196,6 +197,8 @@ class LivenessOracle:
     def _excuse(self, host: Host, *, had_memory: bool = False) -> Excuse | None:
         if not _has_arbiter(host):
             return Excuse.NO_ARBITER
+        if host.domain and host.domain.damaged:
+            return Excuse.DAMAGED
         if isinstance(host, PairHost):
             return self._excuse_in_pair(host, had_memory=had_memory)
         assert isinstance(host, ClusterHost)

@@ -116,16 +116,18 @@ def roll_back(host: ClusterHost) -> None:
 
 
 def _watch_rolled_back(host: ClusterHost, term: int) -> Iterator[None]:
-    """Record whether the host has had to decide without its owner, until its copy is current again."""
-    world, alone_ns = host.world, 0
+    """Record which hosts have to decide without the owner of that term, until this copy is current again."""
+    world, alone_ns, absent_ns = host.world, 0, dict.fromkeys(host.world.hosts, -CONTACT_NS)
     owner = next(each for each in world.hosts if each.id == world.etcd.record.owner)
     while not world.oracles.is_current(host.disk):
-        if host.record.term == term and not host.record.has_claim:
-            is_alone = host.agent is not None and owner not in host.reachable_agents()
-            alone_ns += round(TICK * SECOND) * is_alone
-            host.was_alone_after_rollback = alone_ns >= PEER_GRACE // 2  # an agent's reports are some seconds old
+        absent_ns |= {each: world.now for each in world.hosts if each.agent and owner not in each.reachable_agents()}
+        if host.record.term == term and not host.record.has_claim and absent_ns[host] == world.now:
+            alone_ns += round(TICK * SECOND)
+        for each in world.hosts:  # an agent's reports are some seconds old
+            each.was_alone_after_rollback = alone_ns >= PEER_GRACE // 2 and world.now - absent_ns[each] < CONTACT_NS
         yield
-    host.was_alone_after_rollback = False
+    for each in world.hosts:
+        each.was_alone_after_rollback = False
 
 
 def resolve_split_brain(world: Cluster) -> None:
@@ -137,6 +139,14 @@ def resolve_split_brain(world: Cluster) -> None:
         if abandoned and host.disk and host.disk[: len(abandoned)] == abandoned:
             discard(host)
     world.oracles.abandoned = None
+
+
+def keep_newer_copy(world: Cluster, owner: ClusterHost) -> None:
+    """Follow the runbook for an owner that refuses to boot its rolled-back disks."""
+    newer = next(each for each in world.hosts if world.oracles.is_current(each.disk))
+    if newer.record.term_record == world.etcd.record:
+        discard(owner)
+        _force(newer, inherit=True)
 
 
 def discard(host: ClusterHost) -> None:
