@@ -13,6 +13,7 @@ import json
 import math
 import random
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -170,6 +171,8 @@ class PairSite(Site):
             host.start("secondary", "secondary", *options).ready()
         if not owner.on or owner.running("guest"):
             return
+        # An ARP request from before the standby's boot may still be about to fail. A real boot outlasts it.
+        subprocess.run([*owner.network_prefix, "ip", "neigh", "flush", "dev", "link"], check=True)
         names, began = ("--uuid", guest.uuid, "--namespace", owner.name), time.time()
         sizes = "--memory", "4MiB", "--disk", DISK
         process = owner.start("guest", "guest", "--name", guest.name, *names, *sizes, f"--listen=0.0.0.0:{FIRST_PORT}")
