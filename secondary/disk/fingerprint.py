@@ -31,12 +31,12 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from itertools import chain, islice
+from itertools import chain, groupby, islice
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, ExtentSample
-from checkpointd.devices.block.write_set import Extent, WriteSet
+from checkpointd.devices.block.write_set import Extent, WriteSet, apply_extents
 from checkpointd.secondary.receive.disk_records import SECTOR
 
 if TYPE_CHECKING:
@@ -46,6 +46,7 @@ SAMPLES_MAX: Final = 96  # of all disks together; they fit the superblock, which
 BEFORE_IMAGES_MAX: Final = 32  # likewise
 SAMPLES_PER_DISK: Final = 24  # at most; each is read at every check of the volumes
 SAMPLES_PER_BATCH: Final = 2  # of a disk, that may displace others; few, so that the next batch seldom overwrites all
+VERSIONS_MAX: Final = 4  # before-images of one extent from one sync; a hot block must not displace all others
 HEAD_BYTES: Final = 1 << 20  # partition tables and file systems have data there, and reading it takes 10 ms
 AGE_BITS: Final = 18  # the oldest sample is replaced once in 2^18 new ones: after two hours if the guest is busy
 APPLIED_MAX: Final = 8  # syncs whose ranges are kept, at 16 bytes each; also the most samples that are read for one
@@ -142,15 +143,16 @@ class VolumeFingerprint:
             found[disk] = _with_newest(kept, [*islice(_written(_candidates(writes, disk)), count)], limit)
         return VolumeFingerprint(found)
 
-    def replaced_by(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
-        """For a fingerprint of *before-images*: add samples of the content that `writes` are about to replace. A
-        volume that has one of them again was rolled back.
+    def replaced_by(
+        self, writes: WriteSet, batches: Sequence[WriteSet], volumes: Mapping[str, File]
+    ) -> VolumeFingerprint:
+        """For a fingerprint of *before-images*: add samples of the contents that `writes` replace. A volume that has
+        one of them again was rolled back. `batches`: those that were merged into `writes`, oldest first.
         """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks), BEFORE_IMAGES_MAX)
         for disk in found.keys() & volumes.keys() if limit >= SAMPLES_PER_BATCH else ():
             written = islice(_written(_candidates(writes, disk)), SAMPLES_PER_BATCH)
-            replaced = ((each, read_extent(volumes[disk], each.offset, each.length)) for each in written)
-            newest = [each._replace(crc=crc32(old)) for each, old in replaced if old and crc32(old) != each.crc]
+            newest = [old for new in written for old in _before_images(volumes[disk], disk, new, batches)][:limit]
             found[disk] = _with_newest([each for each in found[disk] if each not in newest], newest, limit)
         return VolumeFingerprint(found)
 
@@ -267,6 +269,19 @@ def _written(extents: Iterable[Extent]) -> Iterator[ExtentSample]:
         if data and (first := next(_samples_in(data, start), None)):
             content = data[first.offset - start : first.offset - start + SAMPLE_MAX]
             yield ExtentSample(first.offset, len(content), crc32(content))
+
+
+def _before_images(volume: File, disk: str, new: ExtentSample, batches: Sequence[WriteSet]) -> list[ExtentSample]:
+    """Return up to VERSIONS_MAX contents of an extent before the last batch that changes it, newest first."""
+    if (stored := read_extent(volume, new.offset, new.length)) is None:
+        return []
+    content, crcs = bytearray(stored), []
+    for batch in batches:
+        content = apply_extents(content, new.offset, batch.within(disk, new.offset, new.offset + new.length))
+        crcs.append(crc32(content))
+    # The volume has the last content if these batches are being replayed.
+    earlier = [crc for crc, _ in groupby([crc32(stored), *crcs])][int(content == stored) : -1]
+    return [new._replace(crc=crc) for crc in dict.fromkeys(reversed(earlier))][:VERSIONS_MAX]
 
 
 def _samples_in(content: bytes, start: int) -> Iterator[ExtentSample]:

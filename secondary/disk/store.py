@@ -734,7 +734,8 @@ class DiskStore:
         if commits:
             volumes = self._volumes
             volumes.sample_outside(replayed := WriteSet.merged(_covering(commits)))
-            volumes.before_images = volumes.before_images.replaced_by(replayed, volumes.files)
+            batches = [commit.batch.writes for commit in commits]
+            volumes.before_images = volumes.before_images.replaced_by(replayed, batches, volumes.files)
             self._write_superblock(DiskState.CONSISTENT, self.synced)
             self._is_applying = True
             self._backlog.start()

@@ -56,7 +56,7 @@ def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | 
     newest = batches[-1] if batches else superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
     samples = reduce(VolumeFingerprint.after, (batch.writes for batch in batches), samples_of(superblock))
-    before = before_images_of(superblock).replaced_by(writes, volumes)
+    before = before_images_of(superblock).replaced_by(writes, [batch.writes for batch in batches], volumes)
     stored = StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store)
     return stored._replace(before_images=before, unapplied=writes)
 

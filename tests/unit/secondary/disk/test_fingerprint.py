@@ -145,9 +145,10 @@ def test_samples_get_newer_although_each_batch_rewrites_the_last_sectors() -> No
 
 
 @pytest.mark.parametrize("applied", [False, True])
+@pytest.mark.parametrize("epochs_per_sync", [1, 3, 4])
 @pytest.mark.parametrize("backup_epoch", range(1, 6))
 def test_recent_writes_of_a_crashed_replica_identify_each_recent_backup(
-    tmp_path: Path, backup_epoch: int, applied: bool
+    tmp_path: Path, backup_epoch: int, epochs_per_sync: int, applied: bool
 ) -> None:
     """Each epoch rewrites one block. Unless `applied`, the last one is only in the journal."""
     host = OwnedHost(tmp_path)
@@ -155,7 +156,8 @@ def test_recent_writes_of_a_crashed_replica_identify_each_recent_backup(
     contents = {epoch: bytes([epoch]) * 4096 for epoch in range(1, 7)}
     with host.replica(Write("xvda", 0, 4096, contents[1])) as store:
         for epoch in range(2, 7):
-            store.sync()
+            if epoch % epochs_per_sync == 0:
+                store.sync()
             store.admit(WriteSet([Write("xvda", 0, 4096, contents[epoch])]))
             store.commit(EpochId(1, epoch))
             assert store.write_ahead()
