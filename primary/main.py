@@ -340,6 +340,7 @@ def _protect(
             # This domain has bypassed the start gate, and the secondary may still promote an earlier one. Buffer output
             # until the secondary reports that it has no replica.
             domain.output.plug()
+            record.update(lambda old: replace(old, ungated_domain=identity_of(info)))
         for risk in domain.unsafe:
             log.warning("Running with an --unsafe option: %s", risk)
         if replicated and before.peer is not None and not before.peer.is_same_secondary(secondary):

@@ -202,6 +202,7 @@ class PrimaryService:
             clock(),
             buffering=domain.output.stats().buffering,
             replicated=replicated,
+            ungated=stored.ungated_domain == stored.domain != "",
             unprotected=unprotected,
             term=stored.term,
             handed_over=e.SendHandover(handover.epoch, handover.fault) if handover else None,

@@ -224,6 +224,7 @@ class Ownership:
     generations: tuple[str, ...] = ()
     since: float = 0.0  # when this host began the last generation, in s since 1970; 0: another host began it
     domain: str = ""  # identity_of() the domain that writes the last generation; "": not known
+    ungated_domain: str = ""  # the last domain that has bypassed the start gate while the peer could have a replica
     volumes: tuple[VolumeRecord, ...] = ()
     removed_disks: Mapping[str, str] = field(default_factory=dict)  # as DiskLineage.removed
     accepted_volumes: Mapping[str, AcceptedVolume] = field(default_factory=dict)  # by disk, until a boot uses them

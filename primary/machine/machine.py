@@ -99,12 +99,14 @@ class PrimaryMachine:
         *,
         buffering: bool = False,
         replicated: bool = False,
+        ungated: bool = False,
         unprotected: Problem | None = None,
         term: int = 1,
         handed_over: e.SendHandover | None = None,
         last_yield: LastYield | None = None,
     ) -> None:
         """`buffering`, `replicated`: an earlier engine has left output buffered, or may have left a replica.
+        `ungated`: the domain has bypassed the start gate, so the secondary may be running the guest.
         `unprotected`: start in the state `unprotected`, for this reason. `term`: the guest's term on this host.
         `handed_over`: an earlier engine's handover; start in the state `handed-over`. `last_yield`: see YieldPolicy.
         """
@@ -121,6 +123,7 @@ class PrimaryMachine:
         self._earlier_epoch: int | None = None  # of a replica from before this session that has all released output
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
+        self._ungated = ungated
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
         self.scheduler = self._next.scheduler
@@ -416,9 +419,9 @@ class PrimaryMachine:
             self._check_output_delay(event.waiting_ns)
         # An unfit host must not power off the one that could run the guest.
         blocked = self.awaits_peer and event.waiting_ns > 0 and not (self._yield.fault or self.awaits_storage)
-        report = OwnerReport(
-            blocked=blocked, had_session=self._had_session, last_contact_ns=event.last_contact_ns, lost_ns=event.lost_ns
-        )
+        blocked &= self._had_session or not self._ungated  # nor must a fenced host that has booted the guest again
+        lost_ns = event.lost_ns if event.last_contact_ns else self._connecting_ns  # a new engine may never connect
+        report = OwnerReport(blocked=blocked, last_contact_ns=event.last_contact_ns, lost_ns=lost_ns)
         if self._arbiter.must_fence(report, self._now):
             self._emit(e.FenceSecondary())
 

@@ -237,6 +237,10 @@ def test_guest_keeps_its_memory_if_its_host_fails_after_its_engine(seconds: floa
     world.require_survival(10)
 
 
+def test_new_engine_fences_a_secondary_that_has_failed_with_the_last_one() -> None:
+    assert outcome(Pair(), "on-peer-loss fence; kill a engine; power-off b") == ("serves", [])
+
+
 # -------------------------------------------------------------------- an intent that is not durable
 
 

@@ -24,7 +24,6 @@ class OwnerReport:
     """The engine's state at a tick."""
 
     blocked: bool  # a client waits, because the secondary is unreachable and may have a replica
-    had_session: bool  # the secondary has accepted a session of this engine
     last_contact_ns: int  # when its last message arrived; 0: never
     lost_ns: int | None  # when the connection of that message ended; None: it is open
 

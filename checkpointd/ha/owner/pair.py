@@ -45,10 +45,7 @@ class PairOwnerArbiter:
     def must_fence(self, report: OwnerReport, now: int) -> bool:
         if not self._tick(now, report.last_contact_ns):
             return False
-        if self._fence_delay_ns is None or self._fencing or not report.blocked:
-            return False
-        # Without a session, this host may have booted during a partition, and would power off the survivor.
-        if not report.had_session or report.lost_ns is None:
+        if self._fence_delay_ns is None or self._fencing or not report.blocked or report.lost_ns is None:
             return False
         delay_ends_ns = max(report.last_contact_ns, self._running_since_ns) + self._fence_delay_ns
         if now < max(delay_ends_ns, report.lost_ns + RECONNECT_NS, self._next_attempt_ns):

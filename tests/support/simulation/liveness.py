@@ -30,7 +30,7 @@ class Excuse(Enum):
     NO_ARBITER = "Without a quorum or a fence, the other host may be running the guest."
     ONE_OF_A_PAIR = "A host of a pair that has lost its memory cannot tell what the other has done since."
     DAMAGED = "The guest has received I/O errors, so a standby that is down may have the only sound copy."
-    UNRESOLVED_HANDOVER = "The other host may have run the guest after a switchover, and does not reply."
+    PENDING_TAKEOVER = "The other host of a pair has begun to take the guest over, and may have run it or still do so."
 
 
 # A schedule begins with one of these: during a hold-down, with a slow standby, or with neither.
@@ -213,7 +213,9 @@ class LivenessOracle:
         other = host.other
         replies = other.powered and not self._is_cut(host, other)
         if host.domain and host.domain.handover and not (replies and self._is_up(other)):
-            return Excuse.UNRESOLVED_HANDOVER
+            return Excuse.PENDING_TAKEOVER
+        if host.domain is None and other.promotable_replica() is not None:
+            return Excuse.PENDING_TAKEOVER
         if had_memory or self._has_memory(host) or host in self._dropped:
             return None
         is_owner = host.record.is_owner and host.record.term >= other.record.term
@@ -249,7 +251,7 @@ class LivenessOracle:
             return True
         for host in world.hosts:
             is_fit = host.storage == host.store.condition == "works" and host.uplink and not host.is_slow
-            if host in self._standbys and not (is_fit and host.secondary):
+            if host in self._standbys and not (is_fit and host.secondary and not host.start_fails):
                 return True
         if isinstance(world, Cluster):
             is_drained = any(host.after_boot.drain for host in world.etcd.hosts.values())

@@ -14,7 +14,7 @@ from checkpointd.util.domain_info import ArbiterKind
 MS = 1_000_000
 S = 1000 * MS
 TICK = 50 * MS
-LOST = OwnerReport(blocked=True, had_session=True, last_contact_ns=0, lost_ns=0)
+LOST = OwnerReport(blocked=True, last_contact_ns=0, lost_ns=0)
 
 
 class Engine:
@@ -89,9 +89,7 @@ def test_fencing_waits_until_reconnecting_has_failed() -> None:
 
 
 @pytest.mark.parametrize(
-    "obstacle",
-    [{"delay_ns": None}, {"kind": ArbiterKind.CLUSTER}, {"had_session": False}, {"blocked": False}, {"lost_ns": None}],
-    ids=str,
+    "obstacle", [{"delay_ns": None}, {"kind": ArbiterKind.CLUSTER}, {"blocked": False}, {"lost_ns": None}], ids=str
 )
 def test_fencing_with_an_obstacle_is_never_due(obstacle: dict[str, Any]) -> None:
     assert Engine(**obstacle).due(60 * S) == []

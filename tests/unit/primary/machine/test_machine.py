@@ -214,6 +214,13 @@ def test_fence_result_is_ignored_if_secondary_responded_meanwhile() -> None:
     assert machine.output.buffering
 
 
+@pytest.mark.parametrize("ungated", [False, True])
+def test_engine_without_a_session_fences_unless_its_domain_has_bypassed_the_start_gate(*, ungated: bool) -> None:
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(0), 7, 0, buffering=True, replicated=True, ungated=ungated)
+    steps = [step for at in range(100, 30_000, 100) for step in machine.handle(e.Tick(0, waiting_ns=1), at * MS)]
+    assert (e.FenceSecondary() in steps) != ungated
+
+
 def test_no_fencing_without_buffered_packets() -> None:
     """For example, a guest without a network interface."""
     machine = protected(PairOwnerArbiter(0))
