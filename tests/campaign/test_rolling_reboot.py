@@ -10,7 +10,6 @@ import pytest
 
 from tests.campaign.runs import Run
 from tests.support.docs.tables import quantity, span, table
-from tests.support.harness.processes import until
 from tests.support.rigs.maintenance import MaintainedCluster
 from tests.support.rigs.namespace_cluster import in_box
 
@@ -33,8 +32,6 @@ def drain_and_reboot(cluster: MaintainedCluster) -> None:
     alpha.run("drain", "alpha")
     cluster.shut_down(alpha)
     cluster.boot(alpha)
-    # An `undrain` during the agent's own change is refused: see "Unresolved failures" in docs/reports/campaigns.md.
-    until(lambda: all(each["drain"] != "both" for each in alpha.cluster_status()["hosts"]), "the end of the shutdown")
     alpha.run("undrain", "alpha", "--wait")
 
 

@@ -112,6 +112,9 @@ class Operations(Procedure):
     def _reconfigure(self, survey: Survey, uuid: str, wanted: Host | None, options: Options) -> None:
         guest = survey.state.guests[uuid]
         spec, chosen = replace(guest.spec, options=options), None
+        if wanted and wanted.id == guest.record.owner:  # as when a playbook repeats its command after a failover
+            self._output.line(f"{spec.name} is on {wanted.name} itself, so --standby is ignored.")
+            wanted = None
         if spec.options != guest.spec.options:
             self._require_mode(spec, survey.owner(uuid))
             if survey.guest(uuid).primary:

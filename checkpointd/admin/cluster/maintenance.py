@@ -222,7 +222,14 @@ class Maintenance(Operations):
     def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
         new = replace(host, drain=drain)
         self._output.plan(None if new == host else f"{'drain' if drain else 'undrain'} {host.name}")
-        self._commit(survey, new, lambda: new == host or self._client.store.update_host(host, new) == new)
+
+        def write() -> bool:
+            found = self._client.store.update_host(host, new)
+            if host.is_shutting_down and found == host.after_boot:  # the host's agent has just started
+                return self._client.store.update_host(found, new.after_boot) == new.after_boot
+            return found == new
+
+        self._commit(survey, new, lambda: new == host or write())
         self._output.changed |= new != host
 
 

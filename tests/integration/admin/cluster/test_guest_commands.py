@@ -36,7 +36,7 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.rpc import RpcServer
-from checkpointd.cluster.store import frozen_key
+from checkpointd.cluster.store import ClusterStore, frozen_key
 from checkpointd.daemon import poweroff, systemd, waiting
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.failure import Failure
@@ -446,6 +446,13 @@ def test_protect_again_merges_options_and_waits_for_the_primary(protected: FakeC
     assert protected.web.spec.options == {"ack-timeout": "1s", "interval": "30ms"}
 
 
+def test_protect_again_after_a_move_to_its_standby_applies_the_options(protected: FakeCluster) -> None:
+    assert protected.run("switchover web --to beta")[0] == 0
+    code, output = protected.run("protect web --standby beta --interval 50ms")
+    assert (code, "--standby is ignored" in output) == (0, True), output
+    assert protected.options.overrides == {"interval": "50ms"}
+
+
 def test_protect_with_options_that_the_primary_refuses_changes_nothing(protected: FakeCluster) -> None:
     protected.refuses("protect web --interval 50ms --heartbeat 300ms", 2, "too long for the secondary")
 
@@ -642,6 +649,24 @@ def test_drain_does_not_continue_after_undrain(protected: FakeCluster, monkeypat
     monkeypatch.setattr(protected, "_step", lambda *_: protected.store.update_host(drained, host))
     code, output = protected.run("drain alpha")
     assert (code, "has undrained" in output, "The agents" in output) == (22, True, False), output
+
+
+@pytest.mark.parametrize("before", [Drain.SHUTDOWN, Drain.BOTH])
+@pytest.mark.parametrize(("command", "after"), [("undrain", None), ("drain", Drain.OPERATOR)])
+def test_drain_and_undrain_succeed_while_the_agent_ends_the_shutdown(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, before: Drain, command: str, after: Drain | None
+) -> None:
+    host, update_host = protected.gamma.host, ClusterStore.update_host
+    rebooting = protected.store.update_host(host, replace(host, drain=before))
+
+    def after_the_agent(store: ClusterStore, old: Host, new: Host) -> Host:
+        update_host(store, rebooting, rebooting.after_boot)
+        return update_host(store, old, new)
+
+    monkeypatch.setattr(ClusterStore, "update_host", after_the_agent)
+    code, output = protected.run(f"{command} gamma")
+    assert code == 0, output
+    assert protected.store.read().hosts[host.id].after_boot.drain is after
 
 
 def test_write_that_is_repeated_after_a_lost_reply_is_not_reported_as_unchanged(
