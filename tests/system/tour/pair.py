@@ -30,6 +30,12 @@ fence-command = "lab-fence"
 hypervisor = "xen"
 secondary = "{peer.address}"
 """
+# Rewrites a file without a pause and without a flush, so that the two volumes differ at any instant.
+WRITER = """
+write="dd if=/dev/urandom of=/load bs=16k count=16 oflag=direct conv=notrunc"
+$write; sync /load
+while $write; do :; done </dev/null >/dev/null 2>&1 &
+"""
 # The firmware reads IDE disks without DMA, which would take an hour. So the kernel is on a read-only SCSI disk.
 IDE = f"""{without(PVH, "type", "kernel", "ramdisk", "extra")}
 type = "hvm"
@@ -219,6 +225,25 @@ def pair_poweroff(site: Site) -> None:
     assert "timed out" not in a.run(journal, r"web \(1\) to shut down\.*done") + b.run(journal)
     a.run(f"xl create {FILE}")
     site.served_by(a, booted=True)
+
+
+@step(after=pair_protect)
+def pair_both_hosts_lost(site: Site) -> None:
+    """Both hosts lose power under load. The guest boots and is protected again, without `--force` or `discard`."""
+    a, b = site.a, site.b
+    with a.stays_protected():
+        site.guest(WRITER)
+        site.served_by(a)
+    site.cut_power(b, a)
+    in_parallel(Host.power_on, a, b)
+    b.run(f"until systemctl is-active {SECONDARY}; do sleep 1; done")
+    a.run(f"xl create {FILE}")
+    site.served_by(a, booted=True)
+    a.checkpointd("check web")
+    a.run(f"systemctl start {PRIMARY}")
+    site.protected_on(a)
+    checksum = site.guest("cksum </load", f" {256 << 10}$")
+    b.run(f"debugfs -cR 'cat /load' '{VOLUME}?offset={debian.PARTITION}' | cksum", checksum)
 
 
 @step(after=pair_protect)

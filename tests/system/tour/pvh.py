@@ -128,7 +128,7 @@ def reboot_host(site: Site) -> None:
 
 @step(after=protect)
 def poweroff_hosts(site: Site) -> None:
-    """A poweroff of both hosts shuts the guest down cleanly. It boots when the power returns."""
+    """The owner powers off long after its standby, and shuts the guest down cleanly. It boots with that host."""
     a, b = site.a, site.b
     with a.logs("continues without b"):  # otherwise the guest may move first
         b.run("systemctl --no-block poweroff")
@@ -137,6 +137,25 @@ def poweroff_hosts(site: Site) -> None:
     a.power_on()
     a.run("journalctl --boot -1 --unit checkpointd --lines 40", "a runs no guest")
     site.served_by(a, booted=True)
+
+
+@step(after=protect)
+def ups_poweroff(site: Site) -> None:
+    """A UPS powers all hosts off. The standby returns without the owner, and boots the guest with every commit. The
+    former owner then becomes the standby.
+    """
+    a, b, c = site.hosts
+    for host in (b, c, a):  # the standby is first, so it has to wait for the guest's last writes
+        host.run("sleep 2; systemctl --no-block poweroff")
+    until(lambda: not site.running, "the poweroff")
+    journal = "journalctl --boot -1 --output short-monotonic --unit 'checkpointd*' --lines 80"
+    in_parallel(Host.power_on, b, c)
+    b.run(journal, "b runs no guest")
+    site.served_by(b, booted=True)
+    a.power_on()
+    a.run(journal, "a runs no guest")
+    site.protected_on(b)
+    procedures.check_replica(site, a)
 
 
 @step(after=protect)
