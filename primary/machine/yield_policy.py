@@ -32,6 +32,7 @@ class YieldPolicy:
         """`last`: the yield that has brought the guest here since this host's boot."""
         self.fitness_changed(NO_EVIDENCE, NO_EVIDENCE)
         self._storage_waiting = False  # as in Tick and GuestEnded
+        self._peer_responds = False  # as in Tick
         self._stall: Fault | None = None  # the storage is waiting, and the standby's is not
         self._device_model_stall: Fault | None = None  # unlike its loss, that may end
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
@@ -96,7 +97,7 @@ class YieldPolicy:
 
     def storage_polled(self, *, waiting: bool, peer_responds: bool = False) -> None:
         """Record whether requests to a volume of this host make no progress. `peer_responds`: see Tick."""
-        self._storage_waiting = waiting
+        self._storage_waiting, self._peer_responds = waiting, peer_responds
         self._stall = Fault(Resource.STORAGE, problems.STORAGE_STALLED) if waiting and peer_responds else None
 
     def device_model_polled(self, *, waiting: bool) -> None:
@@ -157,7 +158,8 @@ class YieldPolicy:
             return problems.YIELD_UNSAFE
         if not has_replica:
             return problems.YIELD_WITHOUT_REPLICA
-        if self.peer.failure or not (self.peer.ok or self.cannot_serve):
+        # A takeover on hung storage could not be cancelled if this host recovered first.
+        if self.peer.failure or not (self.peer.ok or (self.cannot_serve and self._peer_responds)):
             return problems.yield_to_unfit_standby(self.peer.failure)
         if self._is_held_down(fault, now):
             return problems.yield_held_down(self._policy.hold_down_ns)

@@ -113,7 +113,7 @@ class MoveOracle:
         assert owner.record.peer is not None
         standby = self._world.host(owner.record.peer.host)
         require(self._has_cause(), f"needless move: {owner} yields, and has no fault")
-        unfit_for = (now - self._fit_ns[standby]) / SECOND
+        unfit_for = (now - self._fit_ns[standby]) / SECOND if is_unfit(standby) else 0
         require(unfit_for < PROBE_DELAY + 2, f"futile move: {standby} has been unfit for {unfit_for:.1f} s")
         assert owner.domain is not None
         assert owner.domain.handover is not None

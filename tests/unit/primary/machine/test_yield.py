@@ -94,12 +94,14 @@ def test_yield_that_the_standby_refuses_is_reported_and_retried() -> None:
 @pytest.mark.parametrize("last", Resource)
 @pytest.mark.parametrize("own", [NO_NETWORK, NO_STORAGE, NO_QEMU])
 @pytest.mark.parametrize("peer", [FIT, replace(FIT, storage=UNKNOWN)])
-def test_guest_that_cannot_serve_yields_to_any_standby_that_has_not_failed(
+def test_guest_that_cannot_serve_yields_to_any_standby_that_responds(
     last: Resource, own: Fitness, peer: Fitness
 ) -> None:
     policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(last, 0))
     policy.fitness_changed(own, peer)
     policy.update(0, disconnected=False)
+    assert (policy.obstacle(DUE, has_replica=True) is None) == peer.ok, "its storage may hang"
+    policy.storage_polled(waiting=False, peer_responds=True)
     assert policy.obstacle(DUE, has_replica=True) is None
 
 
