@@ -243,7 +243,7 @@ class Checkpointer:
                 self._metrics.failed()
                 return self.volume_failure() or e.StageFailed(f"cannot start the disk resync: {error}")
         self._count_resync()
-        self._disks.pause_at(self.sync.disk_pause_at)
+        self._disks.pause_at(self.sync.disk_pause_at, step.max_copy)
         return self._stage_writes(step.arena, sync_waits=self.sync.disks_wait)
 
     def _stage_writes(self, arena: int, *, sync_waits: bool) -> e.PrimaryEvent:

@@ -443,11 +443,13 @@ class PrimaryService:
 
     def _count_backlog(self) -> int:
         """Count the backlog if that is due, and return the next time. This only moves the state machine's deadline."""
-        flow = self._machine.flow
-        if self._clock() < (count_at := flow.count_at):
-            return count_at
-        self._run_machine(e.BacklogCounted(*self._checkpointer.count_backlog()), self._clock())
-        return flow.count_at
+        flow, now = self._machine.flow, self._clock()
+        if now >= flow.sample_at:
+            self._run_machine(e.BurstSampled(self._memory.count_new()), now)
+        if now >= (count_at := flow.count_at):
+            self._run_machine(e.BacklogCounted(*self._checkpointer.count_backlog()), self._clock())
+            count_at = flow.count_at
+        return min(count_at, flow.sample_at)
 
     def _run_once(self) -> None:
         if (event := self._next_event()) is None:
@@ -468,6 +470,7 @@ class PrimaryService:
                 lost_ns,
                 self._control.round_trip_ns,
                 storage_waiting,
+                transmitted=self._sender.transmitted_bytes,
                 peer_storage_responds=ack is not None and ack.storage_responds,
                 write_window=ack.write_window if ack else None,
                 device_model_waiting=self._checkpointer.device_model_waiting(),

@@ -72,7 +72,7 @@ def not_ready(
     """Return problems.readiness() for a machine. `contact_age_ns`: since the secondary's last message. Pure."""
     return problems.readiness(
         machine.state,
-        machine.reason,
+        machine.shortfall or machine.reason,
         suspend=machine.suspend_problem,
         since=since,
         waiting_ns=waiting_ns,
@@ -261,7 +261,7 @@ class EngineReporter:
             hypervisor=info.hypervisor,
             state=machine.state,
             since=since,
-            reason=machine.reason,
+            reason=machine.shortfall or machine.reason,
             last_failure=self._last_failure,
             not_ready=self._readiness(since, colo),
             peer=options.secondary.host,

@@ -85,8 +85,10 @@ class SyncDriver:
             sync.complete()
         elif capturing:
             sync.begin_part(now)
+        sync.transmitted(self._machine.transmitting_ns, now)
         if sync.has_begun and sync.left and self._machine.sync_may_wait:
-            sync.allow(self._negotiate(sync.request(now), rate, now), now)
+            request = sync.request(now, self._machine.flow.window.ns_per_byte)
+            sync.allow(self._negotiate(request, rate, now), now)
             return
         sync.allow(None, now)
         if self._due_ns is not None:

@@ -592,6 +592,8 @@ class _GuestView:
         if current and (self._primary.state if self._primary else current) == EngineState.PROTECTED:
             message = f"The copy to {standby} is complete. Waiting for both hosts to confirm the protection."
             return GuestState.SYNCING, Problem("full-sync", message)
+        if self._primary and (reason := self._primary.reason) and reason.code == "replication-too-slow":
+            return GuestState.UNPROTECTED, reason
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
         is_copying = bool(progress) if self._has_statuses else current is EngineState.SYNCING
         if self._failure and not is_copying:

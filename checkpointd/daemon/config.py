@@ -232,9 +232,9 @@ class PrimaryOptions(CommonOptions):
     max_output_delay: int = setting(
         duration("0s", "1h"),
         "5s",
-        "maximum delay of network output by a guest that cannot suspend, a resync, or a reachable secondary that makes "
-        "no progress. Beyond it the replica is invalidated, the output is released, and the guest is unprotected until "
-        "the resync completes. At least 3 intervals; 0s: no limit",
+        "maximum time for which replication delays a client while the secondary is reachable. At this limit the "
+        "replica is invalidated, the output is released, and the guest is unprotected until a resync completes. A "
+        "guest that writes too fast for it stays unprotected. At least 3 intervals; 0s: no limit",
         reloadable=True,
     )
     max_throttle: float = setting(

@@ -407,7 +407,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         rates = {
             str(each): throttle.bytes_per_s if throttle and each is throttle.bottleneck else 0 for each in Bottleneck
         }
-        text = "Dirty data that replication sustains, under its slowest stage; 0 without a throttle."
+        text = "Bytes on the link that replication sustains, under its slowest stage; 0 without a throttle."
         yield _family_of(GaugeMetricFamily, "throttle_bytes_per_second", text, "bottleneck", rates)
         text = "1 if --max-throttle prevents a sufficient throttle."
         yield _gauge_of("throttle_at_limit", text, throttle is not None and throttle.at_limit)

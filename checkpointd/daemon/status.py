@@ -259,7 +259,7 @@ class ThrottleStatus:
     share: float  # the part of the last seconds for which the throttle kept the guest suspended, from 0 to 1
     cause: ThrottleCause  # writes to `memory` or `disks`, or to memory during a full `sync`
     bottleneck: Bottleneck  # `link`: compressing, encrypting and sending; `secondary`: the wait for the ack after that
-    bytes_per_s: int  # the dirty data that replication sustains, before compression
+    bytes_per_s: int  # what replication sustains, in bytes on the link: after deltas and compression
     at_limit: bool  # whether `--max-throttle` keeps the throttle from being sufficient
     missing_buffer_bytes: int = 0  # further buffer memory for the pages that it rewrites; 0: that would not help
 
@@ -274,7 +274,7 @@ class ThrottleStatus:
             "--buffer-memory, would help."
         )
         return (
-            f"Throttled by {format_share(self.share)}{sync}. It writes to {what} faster than the "
+            f"Throttled by {format_share(self.share)}{sync}. Its writes to {what} need more than the "
             f"{format_rate(self.bytes_per_s)} that the {self.bottleneck} sustains.{limit}"
             f"{memory if self.missing_buffer_bytes else ''}"
         )

@@ -122,7 +122,7 @@ def format_size(size: int) -> str:
 
 
 def format_rate(bytes_per_s: float) -> str:
-    return f"{bytes_per_s / 2**20:.1f}MiB/s"
+    return f"{bytes_per_s / 2**10:.0f}KiB/s" if bytes_per_s < 2**20 else f"{bytes_per_s / 2**20:.1f}MiB/s"
 
 
 def format_share(share: float) -> str:

@@ -235,13 +235,15 @@ def precopy(
     cache: PageCache | None = None,
     known: WriteableBuffer | None = None,
     scan_limit: int = SCAN_LIMIT,
+    page_limit: int = 0,
     copy_threads: CopyThreads | None = None,
 ) -> CaptureResult:
     """Stage dirty pages while the guest runs, in one native call. The dirty log is harvested into `pending`. Then the
     pages in `pending` are staged from pfn `cursor` upwards, and from pfn 0 up to `cursor`.
 
     The iteration ends early when the arena is full, when `scan_limit` pages were scanned, or when the guest's p2m has
-    changed. The remainder stays in `pending`. `carried` and `cache` are used as in pause().
+    changed. Unless `page_limit` is 0, it also ends with one to two times that many pages and deltas. The remainder
+    stays in `pending`. `carried` and `cache` are used as in pause().
 
     `known` holds the secondary's digest of each page: 16 bytes per pfn, zero if there is none. A page whose digest
     (under `key`) matches is not staged, but still moves to `carried`; the dirty log covers later changes. The entry of
@@ -251,7 +253,7 @@ def precopy(
     Raises as pause() does.
     """
     request = _request(table, mappings, pending, carried=carried, arena=arena, cursor=cursor, detect_zero=detect_zero)
-    request.scan_limit = scan_limit
+    request.scan_limit, request.page_limit = scan_limit, page_limit
     if key is not None:
         request.key = key.key
     elif cache is not None or known is not None:

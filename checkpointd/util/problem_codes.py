@@ -100,6 +100,7 @@ ProblemCode: TypeAlias = (
         "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow", "replica-dropped", "out-of-space",
         "no-consistent-replica", "peer-shutting-down", "output-delay-exceeded",
     ], "Sync in progress"]
+    | Annotated[Literal["replication-too-slow"], "Replication is too slow"]
     | Annotated[Literal[
         "protection-stopped", "guest-ended", "sync-abandoned", "stalled",
         "receive-buffer-too-small", "epoch-not-reserved", "devices-changed", "devices-unsupported", "output-bypass",

@@ -22,11 +22,13 @@ from checkpointd.wire.sockets import (
     Context,
     Endpoint,
     Socket,
+    TcpBytes,
     is_readable,
     monitored_dealer,
-    next_event,
+    next_event_with_value,
     receive_message,
     send_message,
+    tcp_bytes,
 )
 
 if TYPE_CHECKING:
@@ -84,6 +86,8 @@ class BulkLink:
         self._pending: deque[_Pending] = deque()  # in the order of sending
         self._credit = MAX_CREDIT  # the limit for `unconfirmed`
         self._round_trip_ns = 0  # the shortest time from a message to its confirmation; 0: none was confirmed yet
+        self._fd = -1  # of libzmq's TCP connection
+        self._counted = self._carried = TcpBytes()  # its counters at the last carried(), and the result of that
         self.unconfirmed = 0  # bytes in flight
         self.confirmed = 0  # total bytes
         self.blocked_ns = 0  # total time in which the owner could not read confirmations; the owner adds to it
@@ -147,6 +151,13 @@ class BulkLink:
             self._confirm(header)
         return header, payload
 
+    def carried(self) -> TcpBytes:
+        """Return the total bytes that have crossed the link while a connection was established."""
+        if self._socket is not None and not self.problem and (now := tcp_bytes(self._fd)):
+            totals = zip(self._carried, now, self._counted, strict=True)
+            self._carried, self._counted = TcpBytes(*(total + max(new - old, 0) for total, new, old in totals)), now
+        return self._carried
+
     def confirm_all(self) -> None:
         """Count all messages as confirmed, because the secondary has replied to their content."""
         if self._pending and not self._pending[0].last.flags:  # a small part, which the ACK alone confirms
@@ -184,7 +195,9 @@ class BulkLink:
     def _is_lost(self) -> bool:
         """Process the monitor's events. Return whether an established connection has ended."""
         while self._monitor is not None and is_readable(self._monitor):
-            event = next_event(self._monitor)
+            event, value = next_event_with_value(self._monitor)
+            if event == zmq.EVENT_CONNECTED:
+                self._fd, self._counted = value, TcpBytes()
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self.problem = None
             elif event == zmq.EVENT_DISCONNECTED and not self.problem:

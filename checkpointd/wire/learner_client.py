@@ -60,6 +60,7 @@ class LearnerLink:
         self._last: messages.FromPrimary | None = None  # that was sent
         self._replies: deque[messages.Message] = deque()
         self._sent = self._acked = 0  # numbers of bulk frames
+        self._acked_ns = 0  # time of the last ack, which restarts every timeout
 
     def send(self, message: messages.FromPrimary) -> None:
         self._last = message
@@ -101,7 +102,7 @@ class LearnerLink:
             self._accept(self._control.recv_multipart())
         elif any(map(is_readable, self._monitors)):  # any event after the handshake
             raise WireError("The connection was lost. Check that host's secondary and link.")
-        elif deadline_ns is not None and self._clock() >= deadline_ns:
+        elif deadline_ns is not None and self._clock() >= max(deadline_ns, self._acked_ns + REPLY_NS):
             raise WireError(f"There was no reply for {REPLY_NS / 1e9:g} s. Check whether that host's secondary hangs.")
 
     def close(self) -> None:
@@ -136,7 +137,7 @@ class LearnerLink:
             case messages.Refused() as refused:
                 raise SessionRefusedError(refused)
             case messages.Ack(part=number, final=False):
-                self._acked = number
+                self._acked, self._acked_ns = number, self._clock()
             case reply:
                 self._replies.append(reply)
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 import ipaddress
 import itertools
 import resource
+import socket as os_socket
+import struct
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import zmq
 
@@ -52,6 +54,7 @@ RECONNECT_MAX_MS: Final = 1000
 SERVER_BULK_THREADS: Final = 16
 _ALL_BUT_FIRST: Final = (1 << SERVER_BULK_THREADS) - 1 << 1
 
+_TCP_INFO: Final = struct.Struct("=120xQQ")  # struct tcp_info in linux/tcp.h: tcpi_bytes_acked, tcpi_bytes_received
 _POLLIN: Final = int(zmq.POLLIN)  # arithmetic on the enum takes longer than the call
 _LAST_PART: Final = int(zmq.NOBLOCK)
 _MORE_PARTS: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -225,11 +228,36 @@ def receive_message(socket: Socket) -> list[zmq.Frame]:
 
 
 def next_event(monitor: Socket) -> zmq.Event:
-    """Read the next event from a socket's monitor, see zmq_socket_monitor(3). pyzmq's function for this imports
-    asyncio, which takes a sixth of a daemon's startup time.
+    """Read the next event from a socket's monitor."""
+    return next_event_with_value(monitor)[0]
+
+
+def next_event_with_value(monitor: Socket) -> tuple[zmq.Event, int]:
+    """Read the next event and its value, see zmq_socket_monitor(3). pyzmq's function for this imports asyncio, which
+    takes a sixth of a daemon's startup time.
     """
     head, _ = monitor.recv_multipart()
-    return zmq.Event(int.from_bytes(head[:2], sys.byteorder))
+    return zmq.Event(int.from_bytes(head[:2], sys.byteorder)), int.from_bytes(head[2:], sys.byteorder)
+
+
+class TcpBytes(NamedTuple):
+    """The counters of a TCP connection."""
+
+    sent: int = 0  # and acknowledged by the peer's kernel
+    received: int = 0
+
+
+def tcp_bytes(fd: int) -> TcpBytes | None:
+    """Return the counters of a connection that libzmq owns. None: it has closed `fd`."""
+    with suppress(OSError, ValueError, struct.error):
+        borrowed = os_socket.socket(os_socket.AF_INET, os_socket.SOCK_STREAM, 0, fd)
+        try:
+            return TcpBytes(
+                *_TCP_INFO.unpack(borrowed.getsockopt(os_socket.SOL_TCP, os_socket.TCP_INFO, _TCP_INFO.size))
+            )
+        finally:
+            borrowed.detach()
+    return None
 
 
 def _common(socket: Socket, keys: KeyPair, traffic: Traffic, handshake_ms: int) -> None:

@@ -169,9 +169,9 @@ class DiskCapture:
         self._announcement = self._resync.start(self._since) or [RegionSet(0, 0, b"")]  # also if nothing differs
         self._changed = True  # remember the epoch after the resync even if nothing differs
 
-    def pause_at(self, left: int) -> None:
+    def pause_at(self, left: int, max_copy: int = 0) -> None:
         """See DiskResync.pause_at()."""
-        self._resync.pause_at(left)
+        self._resync.pause_at(left, max_copy)
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
         """Turn all writes so far into frames for the part in `arena`, and return their size in bytes.

@@ -161,10 +161,12 @@ class DiskResync:
         del self._windows[0]
         self._find_holes()
 
-    def pause_at(self, left: int) -> None:
-        """Pause the resync when `left` bytes remain. 0: do not pause."""
+    def pause_at(self, left: int, max_copy: int = 0) -> None:
+        """Pause the resync when `left` bytes remain, and its copy after a further `max_copy` bytes. 0: no limit."""
         self._pause_at = left
-        self._write_log.pause_copy_at(max(0, left - REGION_BYTES * self._unsettled))
+        is_limited = 0 < max_copy < self._write_log.ring_bytes // 2  # otherwise the ring limits it
+        copy_left = self._write_log.copy_left - max(max_copy, REGION_BYTES) if is_limited else 0
+        self._write_log.pause_copy_at(max(0, left - REGION_BYTES * self._unsettled, copy_left))
 
     def advance(self) -> None:
         """Start further comparisons, up to the AHEAD limit."""

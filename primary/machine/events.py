@@ -7,7 +7,7 @@ epoch. Times are nanoseconds of the driver's monotonic clock.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import EndReason, SuspendState
@@ -29,12 +29,13 @@ class Tick:
     """Time has passed without another event."""
 
     last_contact_ns: int = 0  # when the secondary's last message arrived; 0: never
-    sent: int = 0  # bytes that the secondary has confirmed since the engine started
+    sent: int = 0  # bytes of messages that the secondary has confirmed since the engine started
     waiting_ns: int = 0  # age of the oldest buffered packet; 0: none is buffered
     lost_ns: int | None = None  # when the connection of the last message ended; None: it is open
     round_trip_ns: int = 0  # of the control link
     storage_waiting: bool = False  # requests to a volume of this host make no progress, so the guest may not suspend
     _: KW_ONLY
+    transmitted: int = 0  # like `sent`, but confirmed by its kernel, and so also in the middle of a message
     peer_storage_responds: bool = False  # as in the last HEARTBEAT_ACK
     write_window: int | None = None  # the same
     device_model_waiting: bool = False  # it keeps the guest from suspending, and is not flushing writes
@@ -384,6 +385,13 @@ class BacklogCounted:
 
 
 @dataclass(frozen=True, slots=True)
+class BurstSampled:
+    """What the guest has dirtied since the last pre-copy part. The driver reports it at FlowControl.sample_at."""
+
+    pages: int
+
+
+@dataclass(frozen=True, slots=True)
 class OutputWaiting:
     """A packet waits for the next checkpoint. See Scheduler.output_waits()."""
 
@@ -407,7 +415,7 @@ class OverheadChanged:
 
 
 # These only move the machine's deadline, and cause no instruction.
-Measurement = BacklogCounted | OutputWaiting | CpuTimeUsed | OverheadChanged
+Measurement = BacklogCounted | BurstSampled | OutputWaiting | CpuTimeUsed | OverheadChanged
 # These are treated differently once the guest is handed over: most of them are then ignored.
 ProtectionEvent = (
     Tick | HelloAcked | RefusedReceived | DigestsReceived | Staged | GuestSuspended | ArenaOverflow | StageFailed
@@ -457,6 +465,7 @@ class CaptureDisks:
     epoch: int
     part: int
     start_resync: bool = False  # start a disk resync first; no part is in flight
+    max_copy: int = field(default=0, compare=False)  # bytes that the resync may copy for the next part; 0: any
 
 
 @dataclass(frozen=True, slots=True)
@@ -466,7 +475,7 @@ class Precopy:
     arena: int
     epoch: int
     part: int
-    max_pages: int | None = None  # None: as many as fit
+    max_pages: int | None = None  # to be sent, approximately; None: as many as fit
     oversized: bool = False  # the guest is protected, and stays suspended until this epoch is captured
 
 

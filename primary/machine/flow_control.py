@@ -6,18 +6,21 @@ If replication lags, the guest is *throttled*: it is suspended, and stays so unt
     running ──backlog exceeds its limit──► suspended ──checkpoint──► suspended ──parts nearly acked──► running
 
 During a sync, and after flow control was interrupted, the backlog can be all of the guest's memory. Its limit is then a
-*ceiling* that falls with each pre-copy part, so that the guest is suspended often and briefly.
+*ceiling* that falls with each pre-copy part, so that the guest is suspended often and briefly. A guest that no throttle
+can protect within --max-output-delay runs freely (admission.py).
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.status import ThrottleCause, ThrottleStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.primary.machine.admission import REQUEST_NS, Admission
 from checkpointd.primary.machine.hot_set import HotSet
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.primary.machine.window import Window
@@ -45,6 +48,7 @@ PEAK_HALF_LIFE_NS: Final = 2 * SECOND  # outlasts the gaps between bursts, such 
 CONVERGENCE: Final = 0.5  # the ceiling falls by this share of each part, so pre-copy sends at most twice the backlog
 MAX_CHECKPOINT_FILL: Final = 0.875  # of an arena; the final harvest adds the pages that backends have mapped
 LIMIT_RUN_NS: Final = 250_000_000  # under --max-throttle, the run time that follows the longest suspension
+LATE_REPLY_NS: Final = 100_000_000  # a reply this long after a suspension may still be to a request that it has delayed
 STATUS_NS: Final = 2 * SECOND  # the period that the status describes: about 20 throttled epochs
 
 
@@ -58,6 +62,7 @@ class FlowControl:
 
     def __init__(self, policy: PrimaryPolicy, now: int) -> None:
         self.window = Window(policy)
+        self.admission = Admission(self.window)
         self.hot = HotSet(policy.cache_pages, policy.arena_pages)
         self.progress_ns = now  # when replication last advanced
         self._policy = policy
@@ -68,6 +73,8 @@ class FlowControl:
         self._log_full = False  # see write_log_full()
         self._counted_ns = now
         self._peak_rate = 0.0  # bytes/ns
+        self.sample_at = NEVER  # when the driver has to report BurstSampled
+        self.precopy_ns = now  # when the last pre-copy part has cleaned the dirty log; the machine sets it
         # The run time:
         self._run_started = now  # at the last checkpoint or resume
         self._run_until = now  # flow control does not stop the guest before this
@@ -78,9 +85,9 @@ class FlowControl:
         self._suspended_ns: int | None = None  # when it began; None: the guest runs
         self._run_ns: int | None = None  # once it has its checkpoint: the run time that has filled the window
         self._precopy_budget = 0  # pages; beyond this, something other than the suspended guest is dirtying them
+        self._suspensions: deque[tuple[int, int]] = deque()  # the start and the end of recent ones
         # For the status:
         self._cause = ThrottleCause.MEMORY
-        self._suspensions: deque[tuple[int, int]] = deque()  # the start and the end of recent ones
         self._limited_until = now  # STATUS_NS after --max-throttle last prevented or ended one
 
     def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
@@ -111,9 +118,29 @@ class FlowControl:
         return self._memory > MAX_CHECKPOINT_FILL * self._policy.checkpoint_bytes
 
     @property
+    def is_interrupted(self) -> bool:
+        """Whether the guest runs freely, so that its backlog is not known."""
+        return self._ceiling == math.inf
+
+    @property
     def precopy_pages(self) -> int | None:
         """The limit of a pre-copy part. Suspensions last as long as parts do. None: only the arena limits it."""
-        return None if self._ceiling == math.inf else max(self.window.nbytes // PAGE_SIZE, 1)
+        pages = max((self.window.sync_part_bytes if self.is_interrupted else self.window.nbytes) // PAGE_SIZE, 1)
+        return None if self.is_interrupted and pages >= self._policy.arena_pages else pages
+
+    def waited(self, reply_ns: int, now: int) -> int:
+        """Return how long a client may have waited, whose reply has been buffered for `reply_ns`. That includes the
+        suspensions which have delayed the reply.
+        """
+        since, run_ns, slack_ns = now - reply_ns, REQUEST_NS, LATE_REPLY_NS if reply_ns else 0
+        current = [] if self._suspended_ns is None else [(self._suspended_ns, now)]
+        for start, end in chain(current, reversed(self._suspensions)):
+            if start < since:
+                run_ns, slack_ns = run_ns - max(since - end - slack_ns, 0), 0
+                if run_ns < 0:
+                    break
+                since = start
+        return now - since
 
     def is_in_control(self, now: int) -> bool:
         """Return whether the epoch is certain to complete as long as the secondary makes progress."""
@@ -130,7 +157,7 @@ class FlowControl:
             share=suspended_ns / STATUS_NS,
             cause=self._cause,
             bottleneck=self.window.bottleneck,
-            bytes_per_s=round(SECOND / self.window.ns_per_byte),
+            bytes_per_s=self.window.link_rate,
             at_limit=at_limit,
         )
 
@@ -139,7 +166,7 @@ class FlowControl:
     @property
     def count_at(self) -> int:
         """When the driver has to report BacklogCounted."""
-        if self.is_suspended or self._ceiling == math.inf or self.is_full:
+        if self.is_suspended or self.is_interrupted or self.is_full:
             return NEVER
         if self._thawed is None:
             return self._run_until
@@ -222,6 +249,11 @@ class FlowControl:
         if self._is_log_lost:
             self.interrupt()
 
+    def sampled(self, pages: int, now: int) -> None:
+        """Record the pages that the guest has dirtied since the last pre-copy part."""
+        self.sample_at = NEVER
+        self.admission.sampled(pages * PAGE_SIZE * REQUEST_NS // max(now - self.precopy_ns, REQUEST_NS), now)
+
     def write_log_full(self) -> None:
         """Treat the backlog as full until the next checkpoint, whatever parts of disk writes precede that."""
         self._log_full = self._ceiling is None
@@ -240,12 +272,13 @@ class FlowControl:
         """Record a pre-copy part. Return True if the rest is small enough for the checkpoint."""
         self.hot.reset()
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
+        self.sample_at = NEVER if self.is_suspended else self.precopy_ns + REQUEST_NS
         if self._memory <= self.window.nbytes:
             self._ceiling = None
             return True
         self._precopy_budget -= part.pages
         # In the first pass a throttle gains nothing: even a slow guest has the time to dirty all of its working set.
-        if part.first_pass or (self.is_suspended and self._precopy_budget < 0):
+        if part.first_pass or (self.is_suspended and self._precopy_budget < 0) or not self.admission.admits(now):
             self.interrupt()
         elif self._ceiling is not None:
             self._ceiling = min(self._ceiling - CONVERGENCE * part.pages * PAGE_SIZE, self._memory + self.window.nbytes)
@@ -258,7 +291,7 @@ class FlowControl:
         if (part.pages - part.empty) * PAGE_SIZE + part.writes > self.window.nbytes:
             self.hot.reset()  # hot pages would hide the next backlog
         self._memory = self._writes = 0
-        self._ceiling, self._log_full = None, False
+        self._ceiling, self._log_full, self.sample_at = None, False, NEVER
         if self._suspended_ns is not None:
             self._run_ns = min(self._suspended_ns - self._run_started, self.window.target_ns)
             return
@@ -283,10 +316,28 @@ class FlowControl:
 
     def catch_up(self) -> None:
         """End an interruption while output is buffered. Clients wait anyway, so the guest stays suspended for all of
-        its backlog, unless that would outlast --stall-timeout.
+        its backlog, unless that would take too long.
         """
-        if not self._is_log_lost and self.window.transfer_ns(self._memory) <= self._policy.stall_timeout_ns:
+        limit_ns = min(self._policy.suspension_limit_ns, self._policy.stall_timeout_ns)
+        if not self._is_log_lost and self.window.transfer_ns(self._memory) <= limit_ns:
             self._ceiling = None
+
+    def check_suspension(self, now: int, *, in_sync: bool) -> None:
+        """End a suspension that has reached its limit. `in_sync`: no replica depends on it, so none is started that is
+        expected to reach the limit.
+        """
+        limit_ns = self._policy.suspension_limit_ns
+        if self.is_suspended and self.waited(0, now) > limit_ns:
+            self._give_up(now, in_sync=in_sync)
+        elif in_sync and self.is_full and self.window.transfer_ns(self._excess) > limit_ns:
+            is_shortened = self._ceiling is not None and self._policy.max_throttle < 1
+            if not is_shortened:
+                self._give_up(now, in_sync=True)
+
+    def _give_up(self, now: int, *, in_sync: bool) -> None:
+        if in_sync:  # otherwise output_delay.py backs off, if a client has waited
+            self.admission.failed(self._excess, now)
+        self.interrupt()
 
     # ------------------------------------------------------------ the secondary
 
@@ -305,7 +356,7 @@ class FlowControl:
 
     def suspended(self, suspend_ns: int, now: int) -> None:
         """Record that the guest is throttled, and has taken `suspend_ns` to suspend."""
-        self._suspended_ns = now
+        self._suspended_ns, self.sample_at = now, NEVER
         self._precopy_budget = 2 * self._memory // PAGE_SIZE + self._policy.arena_pages
         self._suspend_times.append(suspend_ns)
         self.captured(now)
@@ -313,7 +364,7 @@ class FlowControl:
     def resumed(self, now: int) -> None:
         assert self._suspended_ns is not None, "follows suspended()"
         self._suspensions.append((self._suspended_ns, now))
-        while self._suspensions[0][1] <= now - STATUS_NS:
+        while self._suspensions[0][1] <= now - max(STATUS_NS, self._policy.max_output_delay_ns):
             self._suspensions.popleft()
         self._start_run(now)
         if share := self._policy.max_throttle:
@@ -336,6 +387,11 @@ class FlowControl:
     def _is_log_lost(self) -> bool:
         """Whether every pfn is dirty, including unpopulated ones, as after a lost log or a change of the memory map."""
         return self._memory // PAGE_SIZE == self._policy.nr_pfns and self.is_oversized
+
+    @property
+    def _excess(self) -> int:
+        """The bytes that have to be sent before a throttled guest can reply again."""
+        return self._memory + self._writes if self._ceiling is None else round(max(-self._room, 0) / (1 - CONVERGENCE))
 
     @property
     def _room(self) -> float:

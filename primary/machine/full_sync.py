@@ -18,10 +18,12 @@ from checkpointd.wire.messages import SyncRequest
 STEP_NS: Final = 200_000_000
 # A delayed sync may catch up on at most this much time. Otherwise it would saturate the link for as long as the delay.
 CATCH_UP_NS: Final = 2 * SECOND
-# A sync copies this much before it queues: half a second at 1 Gb/s. Its size is not known in advance, because the
-# secondary may have most pages.
+# A sync copies this much before it queues, or less if that takes longer than this. Its size is not known in advance,
+# because the secondary may have most pages.
 SHORT_BYTES: Final = 64 << 20
-# A sync is stalled unless it gains this much in this time. That is half of the lowest --sync-rate.
+SHORT_NS: Final = 600_000_000  # for SHORT_BYTES at 1 Gb/s
+# A sync is stalled unless it gains this much in this time. That is half of the lowest --sync-rate. The time in which
+# the link carries its parts does not count: a second sync would only take half of that link.
 MIN_GAIN_BYTES: Final = 15 << 20
 STALLED_NS: Final = 30 * SECOND
 SPEED_WINDOW_NS: Final = 10 * SECOND  # the speed is averaged over one to two of these; it varies with other traffic
@@ -34,7 +36,7 @@ class FullSync:
         self.has_begun = False  # a part of this session's sync has been due; not during a backoff
         self._disk_left = self._memory_left = 0  # bytes
         self._scanned = self._staged = 0  # pages of this session: all that were read, and those that were sent
-        self._peer_empty = False
+        self._share = 0.0  # of the remaining memory that probably has to be sent
         self._rate: int | None = None  # see allow()
         self._credit = 0  # bytes; negative after a pre-copy iteration, which cannot stop halfway
         self._credited_ns = 0
@@ -42,7 +44,8 @@ class FullSync:
         # These outlast a session, so that a sync that keeps starting over keeps no other waiting.
         self._copied = 0  # bytes
         self._least_left: int | None = None  # bytes left at the last gain
-        self._gained_ns = 0  # its time, plus the time in the queue since
+        self._gained_ns = 0  # its time, plus the time since that does not count
+        self._transmitting_ns = 0  # see transmitted()
 
     @property
     def left(self) -> int:
@@ -51,7 +54,7 @@ class FullSync:
 
     def start(self, ram_pages: int, *, peer_empty: bool) -> None:
         """Start the sync of a new session."""
-        self.has_begun, self._peer_empty = False, peer_empty
+        self.has_begun, self._share = False, float(peer_empty)
         self._disk_left, self._memory_left = 0, ram_pages * PAGE_SIZE
         self._scanned = self._staged = 0
 
@@ -80,6 +83,12 @@ class FullSync:
         self._credit = 0 if most is None else min(self._credit + (self._rate or 0) * elapsed_ns // SECOND, most)
         self._rate = rate
 
+    def transmitted(self, total_ns: int, now: int) -> None:
+        """Record PrimaryMachine.transmitting_ns. It does not count while the sync repeats an earlier session's work."""
+        if self._least_left is not None and self.left <= self._least_left:
+            self._gained_ns = min(self._gained_ns + total_ns - self._transmitting_ns, now)
+        self._transmitting_ns = total_ns
+
     # ------------------------------------------------------------ disks
 
     def resynced(self, left: int, now: int) -> None:
@@ -105,6 +114,8 @@ class FullSync:
         if self._memory_left:
             self._scanned += staged + skipped
             self._staged += staged
+            # The mean alone would grow after a range of zero pages, and equal syncs would overtake each other in turn.
+            self._share = max(self._staged / max(self._scanned, 1), staged / max(staged + skipped, 1))
             self._memory_left = max(0, self._memory_left - (staged + skipped) * PAGE_SIZE)
             self._advance(staged * PAGE_SIZE, now)
 
@@ -118,12 +129,12 @@ class FullSync:
 
     # ------------------------------------------------------------ results
 
-    def request(self, now: int) -> SyncRequest:
-        """Return this sync's entry for a queue."""
-        share = self._staged / self._scanned if self._scanned else self._peer_empty  # of memory that has to be sent
-        remaining = self._disk_left + round(self._memory_left * share)
+    def request(self, now: int, ns_per_byte: float = 0) -> SyncRequest:
+        """Return this sync's entry for a queue. `ns_per_byte`: as measured by the Window."""
+        remaining = self._disk_left + round(self._memory_left * self._share)
         stalled = self._least_left is not None and now - self._gained_ns > STALLED_NS
-        return SyncRequest(max(remaining, min(self.left, 1)), short=self._copied < SHORT_BYTES, stalled=stalled)
+        short = self._copied < SHORT_BYTES and self._copied * ns_per_byte < SHORT_NS
+        return SyncRequest(max(remaining, min(self.left, 1)), short=short, stalled=stalled)
 
     def status(self, now: int) -> SyncStatus | None:
         """Return the progress, without the place in the queue. None: no sync is in progress."""

@@ -24,6 +24,7 @@ class InFlightPart:
     queried_ns: int = 0  # when the part was last sent or queried
     delivered_ns: int = 0  # when `delivered` was first set; 0: the first transmission is in progress
     is_complete: bool = True  # no frame is known to have been lost or dropped
+    has_arrived: bool = False  # a transmission has reached its end, so a further one repeats work
 
     def send(self, now: int, ranges: tuple[tuple[int, int], ...] | None = None) -> SendPart:
         """Return the instruction to send this part, or only the frames in `ranges`."""
@@ -37,6 +38,15 @@ class InFlightPart:
         self.queried_ns = now
         if self.delivered_ns:
             self.delivered_ns = now
+
+    def advances(self, now: int, *, confirmed: bool, transmitted: bool) -> bool:
+        """Return whether the link's activity since the last tick is this part's progress, and restart its timers if so.
+        `confirmed`: a message has arrived. `transmitted`: some bytes have, which after a failure may be a handshake.
+        """
+        is_progress = self.sent and not self.has_arrived and (confirmed or (transmitted and not self.delivered_ns))
+        if is_progress:
+            self.restart_timers(now)
+        return is_progress
 
     def query(self, now: int) -> QueryMissing:
         self.queried_ns = now
@@ -91,6 +101,7 @@ class InFlightParts:
             return False
         found.delivered, found.queried_ns = True, now
         found.is_complete &= complete
+        found.has_arrived |= complete
         if complete or not found.delivered_ns:
             found.delivered_ns = now
         return True
@@ -113,7 +124,7 @@ class InFlightParts:
         if head is None or head is not self.head or not head.delivered:
             return None
         for later in [*self._queue][1:]:  # the secondary has dropped its frames
-            later.sent, later.delivered, later.delivered_ns = False, False, 0
+            later.sent, later.delivered, later.delivered_ns, later.has_arrived = False, False, 0, False
         head.is_complete = False
         return head.send(now, ranges)
 

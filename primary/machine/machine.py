@@ -74,9 +74,6 @@ LAST_RETRY_NS = 30_000_000_000
 # ns; time limit for sending the last disk writes of a guest that has ended. They amount to tens of MiB, such as file
 # system journals, which takes seconds on a slow link. A rebooting guest waits meanwhile.
 LAST_WRITES_NS = 30_000_000_000
-# ns; a secondary may defer a full sync indefinitely, so a throttled guest waits only this long for such a part. Slow
-# volumes store a full write log in that time.
-MAX_DEFERRAL_NS = 15_000_000_000
 
 
 _CaptureResult = e.Staged | e.StageFailed | e.ArenaOverflow | e.GuestSuspended | e.SuspendDelayed
@@ -142,6 +139,8 @@ class PrimaryMachine:
         # Event types that have raised an alarm. They can occur ten times a second, so further alarms are suppressed
         # until an epoch is captured in a single checkpoint.
         self._alarmed: set[type[e.PrimaryEvent]] = set()
+        self._last_tick = e.Tick(), now
+        self.transmitting_ns = 0  # total time in which the link has carried a part
         self._hello_ns = now  # when the last HELLO was sent to resume the session
         self._retry_ns: int | None = None  # when to retry after a temporary refusal
         self._retry_after_ns = FIRST_RETRY_NS  # doubles with each such refusal; reset by an acked epoch
@@ -190,10 +189,21 @@ class PrimaryMachine:
         return self._next.suspend.problem if self.state in REPLICATING and not self._next.is_flushing else None
 
     @property
+    def shortfall(self) -> Problem | None:
+        """Why the sync does not complete although it advances: the guest writes too fast for --max-output-delay."""
+        if not self.sync_may_wait or (factor := self.flow.admission.shortfall(self._now)) <= 1:
+            return None
+        return problems.too_slow(self.flow.window.link_rate, factor, self.flow.window.bottleneck)
+
+    @property
     def backpressure(self) -> bool:
         """Whether the guest's disk writes wait for space in the write log, because replication is going to free it."""
         if self._capture_stopped or not self.policy.max_throttle:
             return False
+        if self.sync_may_wait:  # a client may wait for such a write, which no buffered output shows
+            is_late = self.flow.window.oldest_ns(self._now) > self.policy.suspension_limit_ns
+            if is_late or self.flow.admission.is_backing_off(self._now):
+                return False
         is_idle = self.state in REPLICATING and not (self.in_flight or self._next.is_failing)
         return is_idle or self._now - self.flow.progress_ns <= self.policy.ack_timeout_ns
 
@@ -270,6 +280,7 @@ class PrimaryMachine:
         self._yield.update(now, disconnected=self.state is PrimaryState.DISCONNECTED, resyncing=resyncing)
         if self._switchover.is_pending or self._yield.fault:
             self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
+        self._limit_throttle()
         self._resume_if_due()
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
         if not (isinstance(event, e.Staged) and event.pages == 0 and self._next.phase is CapturePhase.PRECOPY):
@@ -313,6 +324,8 @@ class PrimaryMachine:
                 self._on_stage_failed(event)
             case e.WriteLogOverflow():
                 self._alarm_once(event, problems.WRITE_LOG_OVERFLOW)
+                if self.sync_may_wait and self.flow.window.oldest_ns(self._now) > self.policy.suspension_limit_ns:
+                    self.flow.admission.failed(self.flow.window.parts[0].nbytes, self._now)
                 self._enter(PrimaryState.SYNCING, problems.WRITE_LOG_OVERFLOW)
                 self._next.start_sync()
             case e.ReplicaUnreadable(problem):
@@ -410,7 +423,7 @@ class PrimaryMachine:
         if self.awaits_yield or self._yield.storage_failed:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
-        self._check_progress(event.sent)
+        self._check_progress(event)
         self.flow.window.round_trip_ns, self.flow.window.disk_limit = event.round_trip_ns, event.write_window
         self._switchover.tick(self.policy.retry_interval_ns, self._now)
         if self.state is PrimaryState.CONNECTING:
@@ -466,10 +479,12 @@ class PrimaryMachine:
         waited_ns = self._now - max(self._connecting_ns, last_contact_ns)
         self.peer_lost |= self._retry_ns is not None or waited_ns > factor * self.policy.peer_timeout_ns
 
-    def _check_progress(self, sent: int) -> None:
-        head = self._in_flight.head
-        first_time = head is not None and head.sent and not head.delivered_ns
-        if self._next.stall.is_progress(sent, first_time=first_time):
+    def _check_progress(self, tick: e.Tick) -> None:
+        (last, last_ns), self._last_tick = self._last_tick, (tick, self._now)
+        head, transmitted, elapsed_ns = self._in_flight.head, tick.transmitted - last.transmitted, self._now - last_ns
+        self.flow.window.transmitted(transmitted, elapsed_ns)
+        if head and head.advances(self._now, confirmed=tick.sent != last.sent, transmitted=transmitted > 0):
+            self.transmitting_ns += elapsed_ns
             self._peer_progressed()
         self.flow.check_progress(self._now, buffering=self.output.buffering)
         if self._next.phase is not CapturePhase.WAITING and self._in_flight.free_arena is None:
@@ -594,6 +609,16 @@ class PrimaryMachine:
             return True  # a resync overwrites a consistent copy, and can hide the guest's I/O errors
         return self._next.phase is CapturePhase.WAITING
 
+    def _limit_throttle(self) -> None:
+        """Apply --max-output-delay to the throttle, unless buffered output has to wait in any case."""
+        if not (self.output.buffering and self._delay_limit.is_postponed(self._now)):
+            self.flow.check_suspension(self._now, in_sync=self.sync_may_wait)
+        if self.sync_may_wait:
+            self._next.check_backlog()
+            if e.BurstSampled not in self._alarmed and self.flow.window.link_rate and (problem := self.shortfall):
+                self._alarmed.add(e.BurstSampled)
+                self._emit(e.Warn(problem))
+
     def _resume_if_due(self) -> None:
         """End the throttle's suspension in time, and as soon as it can no longer lead to a checkpoint."""
         ends = self._invalidation or self.state is PrimaryState.STOPPED or self._next.phase is CapturePhase.DRAIN
@@ -616,6 +641,7 @@ class PrimaryMachine:
             return
         throttled = self.flow.is_suspended
         if epoch.phase is CapturePhase.PRECOPY:
+            self.flow.precopy_ns = self._now
             oversized = throttled and self.state is PrimaryState.PROTECTED
             self._emit(e.Precopy(arena, epoch.number, epoch.part, self.flow.precopy_pages, oversized))
         elif epoch.phase is CapturePhase.CHECKPOINT:
@@ -637,12 +663,13 @@ class PrimaryMachine:
             )
             self._emit(checkpoint)
         else:
-            self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync))
+            max_copy = self.flow.window.sync_part_bytes
+            self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync, max_copy))
 
     def _on_staged(self, event: e.Staged) -> None:
         epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.CHECKPOINT
         if self._last_epoch_due:
-            self._switchover.staged(event.pause_ns, self.policy.ack_timeout_ns, self._now)
+            self._switchover.staged(event.pause_ns, self.policy, self._now)
         self._next.staged(event, self._now)
         if final or event.pages or event.writes:
             self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
@@ -676,7 +703,7 @@ class PrimaryMachine:
     def _complete_part(self, head: InFlightPart) -> None:
         """Free the arena of an acked part. The final part of an epoch also releases that epoch's output."""
         self._peer_progressed()
-        self.flow.window.completed(head.delivered_ns or self._now, self._now)
+        self.flow.window.completed(head.delivered_ns or self._now, self._now, in_sync=self.sync_may_wait)
         if not head.final:
             self._emit(e.RetainDirty(head.arena))
             return
@@ -696,11 +723,7 @@ class PrimaryMachine:
             return
         self._emit(abort)
         self._peer_progressed()
-        if self.acked_epoch is not None:
-            return  # no full sync is waiting
-        if (head := self._in_flight.head) and self._now - head.staged_ns > MAX_DEFERRAL_NS:
-            self.flow.interrupt()
-        if self.state is PrimaryState.SYNCING:
+        if self.acked_epoch is None and self.state is PrimaryState.SYNCING:
             self.reason = problems.SYNC_DEFERRED
 
     def _discard_in_flight(self) -> None:
@@ -744,9 +767,12 @@ class PrimaryMachine:
     # ------------------------------------------------------------ invalidation, followed by a new session
 
     def _check_output_delay(self, waiting_ns: int) -> None:
-        """Repeat a pending INVALIDATE, or send one if output has been buffered for longer than --max-output-delay."""
+        """Repeat a pending INVALIDATE, or send one before a client has waited for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
-        waiting_ns = self._next.without_progress(waiting_ns, self._now, draining=self._switchover.ends_capture)
+        if self._switchover.ends_capture:  # it has its own limit, and a yield needs the replica
+            waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
+        elif waiting_ns:
+            waiting_ns = self.flow.waited(waiting_ns, self._now)
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
             waiting_ns += limit_ns  # the client would wait that long in vain
         if self._invalidation is not None:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from checkpointd.primary.machine.policy import PrimaryPolicy
 
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
+PROBE_INTERVAL_NS = 10_000_000_000  # between the parts of a sync that cannot converge; it uses a tenth of the link
 QUEUE_POLL_NS = 50_000_000  # the same for a sync that waits; the default heartbeat wakes the loop that often anyway
 # If the write log is half full and no checkpoint can start within this time, the log is drained without one. The guest
 # may be unable to suspend because its writes wait for space in the log.
@@ -30,7 +31,6 @@ class StallTimer:
     def __init__(self, now: int, limit_ns: int) -> None:
         self.limit_ns = limit_ns
         self._progress_ns = now  # time of the last progress; in the future during a backoff
-        self._sent = 0  # bytes confirmed at the last tick
         self._suspended_ns: int | None = None  # set while the secondary is unreachable
 
     def progressed(self, now: int) -> None:
@@ -39,13 +39,6 @@ class StallTimer:
     def extend(self, time_ns: int) -> None:
         """Move the deadline by `time_ns`, which may be negative."""
         self._progress_ns += time_ns
-
-    def is_progress(self, sent: int, *, first_time: bool) -> bool:
-        """Record the count of confirmed bytes. A part can take minutes on a slow link, so each byte of its first
-        transmission is progress. Retransmitted bytes are not.
-        """
-        before, self._sent = self._sent, sent
-        return first_time and sent != before
 
     def suspend(self, now: int) -> None:
         if self._suspended_ns is None:
@@ -118,18 +111,21 @@ class NextEpoch:
         can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
         return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
 
-    def without_progress(self, waited_ns: int, now: int, *, draining: bool = False) -> int:
-        """Return how much of a wait counts toward its timeout. The transfer of the guest's own writes does not.
-        `draining`: flow control has ended, but the last parts are certain to complete.
-        """
-        flow = self.flow
-        transfers = (self.part or flow.window.parts or flow.status(now)) and flow.is_in_control(now)
-        return min(waited_ns, now - flow.progress_ns) if transfers or draining else waited_ns
+    def check_backlog(self) -> None:
+        """Return to pre-copy if the checkpoint that ends a sync could take more pages than its clients can wait for."""
+        if self.phase is CapturePhase.CHECKPOINT and self.flow.is_interrupted:
+            most_ns = self.flow.window.transfer_ns(self._policy.arena_pages * PAGE_SIZE)
+            if most_ns > self._policy.suspension_limit_ns:
+                self.phase = CapturePhase.PRECOPY
 
     def is_overdue(self, now: int) -> bool:
-        """Return whether a checkpoint has been due for longer than --ack-timeout."""
-        since = self.scheduler.overdue_since
-        return since is not None and self.without_progress(now - since, now) > self._policy.ack_timeout_ns
+        """Return whether a checkpoint has been due for longer than --ack-timeout. The time in which the guest's own
+        writes are transferred does not count.
+        """
+        flow, since = self.flow, self.scheduler.overdue_since
+        if since is not None and (self.part or flow.window.parts or flow.status(now)) and flow.is_in_control(now):
+            since = max(since, flow.progress_ns)
+        return since is not None and now - since > self._policy.ack_timeout_ns
 
     def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
         """Replace the policy. A backoff ends, because the new options may have removed its cause."""
@@ -146,6 +142,8 @@ class NextEpoch:
                 self.scheduler.charge(engine_ns, vcpus_ns)
             case e.BacklogCounted(dirty, writes):
                 self.flow.counted(dirty, writes, now)
+            case e.BurstSampled(pages):
+                self.flow.sampled(pages, now)
             case e.OverheadChanged(neighbours):
                 self.scheduler.share_with(neighbours)
             case _:
@@ -161,7 +159,7 @@ class NextEpoch:
         """Abandon the epoch. Nothing is captured until start_sync()."""
         self.advance()
         self.phase = CapturePhase.WAITING
-        self.flow.window.parts.clear()
+        self.flow.window.discard()
         self.flow.interrupt()
 
     def skip_to(self, number: int) -> None:
@@ -246,6 +244,9 @@ class NextEpoch:
         if self.flow.precopied(event, now):
             self.phase = CapturePhase.CHECKPOINT
             self.scheduler.precopied(now)
+        elif not event.first_pass and self.flow.admission.is_overloaded(now):
+            self._not_before, self._sync_waits = now + PROBE_INTERVAL_NS, True
+            self.stall.progressed(self._not_before)
 
     def _disks_staged(self, event: e.Staged, now: int) -> None:
         if event.sync_waits or event.writes or event.to_copy < self._to_copy:

@@ -7,6 +7,7 @@ from checkpointd.primary.machine.policy import MIN_INTERVALS
 from checkpointd.util.problem import Problem
 
 RECONNECT_GRACE_NS = 1_000_000_000  # time for a reconnected secondary to send its outstanding acks
+INVALIDATE_FRACTION = 0.9  # of the limit, at which INVALIDATE is sent; the output also waits for the reply
 BACKOFF_RESET_NS = 60_000_000_000  # the backoff is reset once the guest has been protected for this long
 BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubles with each further time
 MAX_BACKOFF_NS = 960_000_000_000
@@ -34,11 +35,13 @@ class OutputDelayLimit:
         if self._protected_ns is None:
             self._protected_ns = now
 
+    def is_postponed(self, now: int) -> bool:
+        return self._postponed_ns is not None and now - self._postponed_ns <= RECONNECT_GRACE_NS
+
     def is_exceeded(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int) -> bool:
-        """`waiting_ns`: age of the oldest buffered packet. `limit_ns`: --max-output-delay; 0: unlimited."""
-        if not limit_ns or waiting_ns <= max(limit_ns, MIN_INTERVALS * interval_ns):
-            return False
-        return self._postponed_ns is None or now - self._postponed_ns > RECONNECT_GRACE_NS
+        """`waiting_ns`: the longest wait of a client so far. `limit_ns`: --max-output-delay; 0: unlimited."""
+        is_late = waiting_ns > max(INVALIDATE_FRACTION * limit_ns, MIN_INTERVALS * interval_ns)
+        return bool(limit_ns) and is_late and not self.is_postponed(now)
 
     def exceeded(self, cause: Problem, now: int) -> tuple[Problem, int]:
         """Record that output is released because of `cause`. Return the reason for the full sync, and its backoff."""

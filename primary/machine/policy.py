@@ -22,6 +22,8 @@ from checkpointd.primary.machine.sizing import Sizes
 SUSPEND_FRACTION = 0.4
 # Lower bound of --max-output-delay. Output normally waits for one interval and an ack, and one epoch may be late.
 MIN_INTERVALS = 3
+# A suspension ends at this fraction of --max-output-delay. The rest is for the guest to reply, and for that to be seen.
+SUSPENSION_FRACTION = 0.8
 THROTTLE_TIMEOUT_FACTOR = 2  # times --peer-timeout; enough to replace a failed link and to resume the session
 COMPARE_NS = 3_000  # for a full sync to compare one page by its digest: 0.8 s per GiB
 INVALIDATE_TIMEOUT_NS = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
@@ -67,6 +69,16 @@ class PrimaryPolicy:
         return round(self.max_output_delay_ns * SUSPEND_FRACTION) or None
 
     @property
+    def delay_limit_ns(self) -> float:
+        """--max-output-delay, with its lower bound. Infinite if there is no limit."""
+        return max(self.max_output_delay_ns, MIN_INTERVALS * self.interval.ns) if self.max_output_delay_ns else math.inf
+
+    @property
+    def suspension_limit_ns(self) -> float:
+        """The longest time for which the throttle may keep the guest from serving a request."""
+        return SUSPENSION_FRACTION * self.delay_limit_ns
+
+    @property
     def checkpoint_bytes(self) -> float:
         """The most dirty memory that one checkpoint can take. Infinite if an arena holds the entire guest."""
         return self.arena_pages * PAGE_SIZE if self.arena_pages < self.ram_pages else math.inf
@@ -76,12 +88,12 @@ class PrimaryPolicy:
         """Whether a full sync takes longer than --max-output-delay even if the secondary has every page."""
         return 0 < self.max_output_delay_ns < self.ram_pages * COMPARE_NS
 
-    def throttle_timeout_ns(self, *, buffering: bool) -> int:
+    def throttle_timeout_ns(self, *, buffering: bool) -> float:
         """Return how long a throttled guest waits for a secondary that makes no progress. While output is buffered,
         its clients wait anyway.
         """
         shortest_ns = THROTTLE_TIMEOUT_FACTOR * self.peer_timeout_ns
-        return max(shortest_ns, self.ack_timeout_ns) if buffering else shortest_ns
+        return max(shortest_ns, self.ack_timeout_ns) if buffering else min(shortest_ns, self.suspension_limit_ns)
 
     def changed_to(self, new: PrimaryPolicy, now: int) -> PrimaryPolicy:
         """Return the policy after a reload. Each shortened limit applies once it has elapsed since `now`: see at().

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.states import PrimaryState
-from checkpointd.daemon.units import format_duration
+from checkpointd.daemon.status import Bottleneck
+from checkpointd.daemon.units import format_duration, format_rate
 from checkpointd.devices.block import io_stall
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine.states import INTERRUPTED
@@ -209,7 +210,7 @@ def peer_fenced(proof: str) -> Problem:
 
 OUTPUT_DELAY_EXCEEDED = Problem(
     "output-delay-exceeded",
-    "Network output was buffered for longer than --max-output-delay.",
+    "A client has waited for --max-output-delay.",
     "If this recurs, check the link and the secondary's log. If --max-throttle is set, increase it.",
 )
 _FIND_TASK = (
@@ -229,6 +230,17 @@ SUSPEND_REFUSED = Problem(
 SUSPEND_TIMEOUT = Problem(
     "suspend-timeout", "The guest did not suspend for a checkpoint within --max-output-delay.", _FIND_TASK
 )
+
+
+def too_slow(rate: int, factor: float, bottleneck: Bottleneck) -> Problem:
+    """`rate`: bytes/s on the link. `factor`: how many times more the guest needs."""
+    remedy = "use a faster link" if bottleneck is Bottleneck.LINK else "check the secondary's CPU load and disks"
+    return Problem(
+        "replication-too-slow",
+        f"The guest needs about {format_rate(round(rate * factor))} on the link to be protected within "
+        f"--max-output-delay, and gets {format_rate(rate)}. It runs unprotected, and is not throttled.",
+        f"The sync completes when its load falls. Otherwise {remedy}, or raise --max-output-delay.",
+    )
 
 
 def releasing_output(cause: Problem) -> Problem:
@@ -258,7 +270,7 @@ READINESS_TIMEOUT = Problem(
 )
 LAST_EPOCH_TIMEOUT = Problem(
     "ack-timeout",
-    "The last epoch was not acknowledged within --ack-timeout.",
+    "The last epoch was not acknowledged within --ack-timeout or --max-output-delay.",
     "Check the replication link and the secondary's log.",
 )
 HANDOVER_OVERRIDDEN = Problem(

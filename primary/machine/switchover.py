@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -12,6 +13,7 @@ from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.policy import PrimaryPolicy
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util.fitness import Fault
 from checkpointd.util.problem import Problem
@@ -65,6 +67,7 @@ class Switchover:
         self._last_checkpoint = True  # False: the secondary continues from what it has acked, as in a failover
         self._sent_ns = 0  # when the request was last sent
         self._stopped_ns = 0  # from SENDING on: when the guest was stopped
+        self._latest = math.inf  # for the ack of the last epoch, so that clients wait for at most --max-output-delay
 
     @property
     def is_pending(self) -> bool:
@@ -138,14 +141,17 @@ class Switchover:
         else:
             self._step, self._deadline = SwitchoverStep.CAPTURING, now + timeout_ns
 
-    def staged(self, pause_ns: int, timeout_ns: int, now: int) -> None:
-        """Record the last checkpoint. `timeout_ns`: for its ack."""
-        self._step, self._stopped_ns, self._deadline = SwitchoverStep.SENDING, now - pause_ns, now + timeout_ns
+    def staged(self, pause_ns: int, policy: PrimaryPolicy, now: int) -> None:
+        """Record the last checkpoint."""
+        self._step, self._stopped_ns = SwitchoverStep.SENDING, now - pause_ns
+        if not self._is_urgent:
+            self._latest = now + policy.suspension_limit_ns
+        self.progressed(policy.ack_timeout_ns, now)
 
     def progressed(self, timeout_ns: int, now: int) -> None:
         """Restart the timeout of the last epoch, which takes as long as the guest's writes require."""
         if self._step in (SwitchoverStep.CAPTURING, SwitchoverStep.SENDING):
-            self._deadline = now + timeout_ns
+            self._deadline = round(min(now + timeout_ns, self._latest))
 
     def acked(self, epoch: int) -> None:
         """Record the ack of any epoch. The last one is the only one in flight."""
@@ -175,7 +181,7 @@ class Switchover:
 
     def _start(self, fault: Fault | None, now: int, *, urgent: bool = False) -> None:
         self._step, self._deadline, self._is_urgent = SwitchoverStep.PREPARING, now + READY_TIMEOUT_NS, urgent
-        self.problem, self._fault, self._last_checkpoint = None, fault, fault is None
+        self.problem, self._fault, self._last_checkpoint, self._latest = None, fault, fault is None, math.inf
         self._send_request(now)
 
     def _send_request(self, now: int) -> None:

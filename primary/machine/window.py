@@ -18,10 +18,20 @@ if TYPE_CHECKING:
 
 # Twice what the suspend of an idle Linux guest dirties. A throttle could not make such epochs any smaller.
 MIN_WINDOW_BYTES: Final = 8 << 20
+# On a slow link the window is smaller still: it takes at most this share of --max-output-delay, because a client waits
+# for up to three epochs. The same time limits the parts of a sync.
+MAX_DELAY_SHARE: Final = 0.2
+MIN_PART_BYTES: Final = 64 << 10  # half a second at 1 Mb/s
+# A session's first parts have this size, because the rate is not known yet. Each ack multiplies it, as in TCP.
+SLOW_START_BYTES: Final = 256 << 10
+SLOW_START_FACTOR: Final = 4
+SYNC_PART_NS: Final = 1_000_000_000  # the transfer of a sync's part; a round trip and a tenth of --ack-timeout fit
 MAX_WINDOW_BYTES: Final = 512 << 20  # half of the largest arena; a guest that fills this can overshoot by 200 MiB
 MAX_WINDOW_FILL: Final = 0.75  # of an arena; the rest is for what the guest dirties until it has suspended
 MIN_SAMPLE_BYTES: Final = 2 << 20  # the time of a smaller part is mostly fixed cost
+SLOW_SAMPLE_NS: Final = 250_000_000  # unless it takes this long in a sync, where a mistake throttles no guest
 INITIAL_NS_PER_BYTE: Final = 8.0  # 1 Gb/s
+LINK_HALF_LIFE_NS: Final = 2_000_000_000  # of the measurement of `link_rate`; two parts of a sync
 # The capture and transfer of an epoch while the guest has no clients. The next one waits for up to two such epochs.
 LONG_TRANSFER_NS: Final = 200_000_000
 # An arena holds this many such epochs. The rate varies, and a guest that overflows it is sent in much slower parts.
@@ -48,6 +58,8 @@ class Window:
         self.bottleneck = Bottleneck.LINK
         self.parts: deque[Part] = deque()  # those in flight
         self._is_measured = False
+        self._slow_start = SLOW_START_BYTES
+        self._link_bytes = self._link_ns = 0.0  # decaying sums, of the time in which parts were in flight
         self._started = 0  # when the transmission of the first began
         self.blocked_ns = 0  # time since then that the epoch loop has spent on captures, and could not send or receive
         self.has_clients = True
@@ -55,9 +67,10 @@ class Window:
 
     def reconfigure(self, policy: PrimaryPolicy) -> None:
         """Set `target_ns`, the longest capture and transfer of an epoch, and `nbytes`, the size of such an epoch."""
-        self._policy = policy
+        self._policy, self.limit_ns = policy, policy.delay_limit_ns
         self.target_ns = max(policy.interval.ns, BASE_INTERVAL if self.has_clients else LONG_TRANSFER_NS)
-        in_time = max(self._bytes_in(self.target_ns), MIN_WINDOW_BYTES)
+        least = min(max(self._bytes_in(MAX_DELAY_SHARE * self.limit_ns), MIN_PART_BYTES), MIN_WINDOW_BYTES)
+        in_time = max(self._bytes_in(self.target_ns), least)
         self.nbytes = round(min(in_time, self._most_bytes, MAX_WINDOW_FILL * policy.checkpoint_bytes))
 
     def set_clients(self, *, has_clients: bool) -> None:
@@ -65,6 +78,17 @@ class Window:
         if has_clients != self.has_clients:
             self.has_clients = has_clients
             self.reconfigure(self._policy)
+
+    @property
+    def link_rate(self) -> int:
+        """The bytes/s that the link has carried while parts were in flight, after deltas and compression."""
+        return round(1e9 * self._link_bytes / self._link_ns) if self._link_ns else 0
+
+    @property
+    def sync_part_bytes(self) -> int:
+        """The limit of a part while the guest is not throttled."""
+        part_ns = min(SYNC_PART_NS, MAX_DELAY_SHARE * self.limit_ns)
+        return round(min(self._slow_start, max(part_ns / self.ns_per_byte, MIN_PART_BYTES)))
 
     @property
     def useful_arena_pages(self) -> int:
@@ -77,7 +101,7 @@ class Window:
         whole = max(self.target_ns, WHOLE_TRANSFER_NS) / self._whole_ns_per_byte
         return min(max(whole, RISKED_BYTES), MAX_WINDOW_BYTES)
 
-    def _bytes_in(self, ns: int) -> float:
+    def _bytes_in(self, ns: float) -> float:
         return ns / (self._pause_ns_per_byte + self.ns_per_byte)
 
     def captured(self, nbytes: int, ns: int) -> None:
@@ -90,15 +114,28 @@ class Window:
             self._started, self.blocked_ns = now, 0
         self.parts.append(Part(nbytes, is_uncached))
 
+    def discard(self) -> None:
+        """Record that the parts in flight are discarded with their session."""
+        self.parts.clear()
+        self._slow_start = SLOW_START_BYTES
+
+    def transmitted(self, nbytes: int, ns: int) -> None:
+        """Record the bytes that the link has carried in the last `ns`."""
+        if self.parts:
+            decay = 0.5 ** (ns / LINK_HALF_LIFE_NS)
+            self._link_bytes, self._link_ns = decay * self._link_bytes + nbytes, decay * self._link_ns + ns
+
     def reconnected(self, now: int) -> None:
         """Keep an outage out of the measured rate."""
         self._started, self.blocked_ns = now, 0
 
-    def completed(self, delivered: int, now: int) -> None:
+    def completed(self, delivered: int, now: int, *, in_sync: bool = False) -> None:
         """Record the ack of the oldest part, whose last frame has arrived at the time `delivered`."""
         (nbytes, is_uncached), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
-        if nbytes >= MIN_SAMPLE_BYTES:
+        self._slow_start = max(self._slow_start, SLOW_START_FACTOR * nbytes)
+        is_slow = in_sync and nbytes >= MIN_PART_BYTES and elapsed_ns - self.round_trip_ns >= SLOW_SAMPLE_NS
+        if is_slow or nbytes >= min(MIN_SAMPLE_BYTES, self.nbytes // 2):
             # During a capture, the link may have been busy or idle. Any rate between these two cases is possible.
             longest_ns = max(elapsed_ns - self.round_trip_ns, 1)
             sample = min(max(self.ns_per_byte, (longest_ns - blocked_ns) / nbytes), longest_ns / nbytes)
@@ -123,6 +160,10 @@ class Window:
     def transfer_ns(self, nbytes: int) -> int:
         """Return the expected time from sending a part of this size until its ack."""
         return round(nbytes * self.ns_per_byte) + self.round_trip_ns
+
+    def oldest_ns(self, now: int) -> int:
+        """Return how long the oldest part in flight takes: as expected, or as it already has. 0: there is none."""
+        return max(self.transfer_ns(self.parts[0].nbytes), now - self._started) if self.parts else 0
 
     @property
     def drained_at(self) -> int:

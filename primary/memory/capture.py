@@ -17,7 +17,6 @@ from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import CaptureResult, DigestKey
 from checkpointd.native.arena import MAX_AUDIT_PAGES
-from checkpointd.native.checkpoint import SCAN_LIMIT
 from checkpointd.primary.machine.pacer import Pacer
 from checkpointd.primary.machine.sizing import Sizes
 from checkpointd.primary.memory.audit import AuditQueue
@@ -186,7 +185,7 @@ class MemoryCapture:
             cache=self._cache,
             cursor=self._precopy_cursor,
             known=self.known,
-            scan_limit=min(max_pages or SCAN_LIMIT, SCAN_LIMIT),
+            page_limit=max_pages or 0,
             copy_threads=self._copy_threads,
         )
         if outcome.status == 0:
@@ -198,6 +197,13 @@ class MemoryCapture:
     def count_dirty(self) -> int:
         """Return the number of pages that a checkpoint would examine now, including hot ones."""
         return native.count_dirty(self._table, self.dirty.pending)
+
+    def count_new(self) -> int:
+        """Return the number of pages that the guest has dirtied since the dirty log was last cleaned."""
+        new = native.Bitmap(self.dirty.pending.nr_bits)
+        count = native.count_dirty(self._table, new)
+        self.dirty.pending.update(new)
+        return count
 
     def requeue(self, index: int) -> None:
         """Undo the newest part, in arena `index`, because it will not be sent."""

@@ -39,8 +39,8 @@ STEP_MESSAGES = 3
 # Replies that one step receives. This exceeds libzmq's queue, so that after a pause no tick overtakes an ACK that is
 # queued behind confirmations. The limit is for a peer that floods the link.
 STEP_REPLIES = 2 * BULK.waiting
-# s without a confirmation after which sending fails. The control link detects a dead secondary much earlier. This limit
-# is for a running one that does not read.
+# s in which the link carries no byte, after which sending fails. The control link detects a dead secondary much
+# earlier. This limit is for a running one that does not read.
 SEND_TIMEOUT = 5.0
 CONNECT_TIMEOUT = REOPEN_MS / 1000  # s without a connection after which sending fails: the time of one attempt
 DIGESTS_TIMEOUT = 30.0  # s per frame of digests. Each covers 64 MiB of pages, which may have to be read from disk
@@ -87,12 +87,18 @@ class Sender:
         self._start: tuple[int, int, int] | None = None
         self._waited_ns = 0  # since the job's last progress
         self._stepped_ns = 0
+        self._carried = 0  # BulkLink.carried() at the last check, in both directions
         link.attach(events, self.step)
 
     @property
     def confirmed_bytes(self) -> int:
         """Total bytes that have arrived at the secondary."""
         return self._link.confirmed
+
+    @property
+    def transmitted_bytes(self) -> int:
+        """Total bytes that the secondary's kernel has confirmed."""
+        return self._link.carried().sent
 
     def send(self, session: SendSession, send: SendPart, frames: Sequence[Frame]) -> None:
         """Start to send a part, in place of any other. Its memory is read until the result is reported, or until
@@ -229,6 +235,9 @@ class Sender:
             return
         if self._part:
             self._part.request_confirmation()
+        before, self._carried = self._carried, sum(self._link.carried())
+        if self._carried != before:  # a message takes 8 s at 1 Mb/s
+            self._waited_ns = LATE_ACK_NS
         timeout = CONNECT_TIMEOUT if self._link.problem else SEND_TIMEOUT if self._part else DIGESTS_TIMEOUT
         if self._waited_ns >= timeout * 1e9:
             why = self._link.problem or "the secondary does not reply"

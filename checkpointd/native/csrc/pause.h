@@ -56,6 +56,7 @@ struct ck_capture_request {
     struct ck_copy_threads *copy_threads; /* pause: NULL for none */
     uint64_t cursor;       /* start pfn of the audit (pause) or of staging (pre-copy) */
     uint64_t scan_limit;   /* pre-copy: stop soon after scanning this many pages; 0: no limit */
+    uint64_t page_limit;   /* pre-copy: stop soon after staging this many pages and deltas; 0: no limit */
     const struct ck_output *const *outputs; /* pause: closed in this order (output.h) */
     uint32_t nr_outputs;   /* CK_OUTPUTS_MAX at most */
     int64_t suspend_timeout_ns;

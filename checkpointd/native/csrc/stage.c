@@ -266,11 +266,17 @@ static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_re
 static uint32_t batch_capacity(const struct ck_capture_request *q)
 {
     const struct ck_arena *arena = q->arena;
-    uint64_t used = ck_arena_used(arena);
+    uint64_t used = ck_arena_used(arena), most;
 
     used = used > arena->zeros ? used : arena->zeros;
     used = used > arena->nr_gone ? used : arena->nr_gone;
-    return arena->capacity - used < CK_BATCH ? (uint32_t)(arena->capacity - used) : CK_BATCH;
+    most = q->page_limit && q->page_limit < CK_BATCH ? q->page_limit : CK_BATCH;
+    return (uint32_t)(arena->capacity - used < most ? arena->capacity - used : most);
+}
+
+static bool has_page_limit(const struct ck_capture_request *q)
+{
+    return q->page_limit && q->arena->pages + q->arena->deltas >= q->page_limit;
 }
 
 bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result *out, uint64_t first, uint64_t end,
@@ -279,7 +285,7 @@ bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result
     uint64_t pfns[CK_BATCH];
     uint64_t scanned = 0;
 
-    for (*next = first; *next < end && batch_capacity(q) > 0;) {
+    for (*next = first; *next < end && batch_capacity(q) > 0 && !has_page_limit(q);) {
         uint32_t n = ck_bitmap_list(q->pending, *next, end, pfns, batch_capacity(q)), done;
 
         if (n == 0) {

@@ -42,12 +42,14 @@ class Guest:
     interval: IntervalPolicy = field(default_factory=OutputDriven)
     max_throttle: float = 1.0
     think_ns: int = 0  # the least time between two requests
+    request_ns: int = 0  # the run time that each needs
+    max_output_delay_ns: int = BASE.max_output_delay_ns
     thaw_bytes: int = 0  # that each resume dirties
     delta_share: float = 1.0  # of a page, that is sent; below 1, the delta cache has all pages
 
     def __post_init__(self) -> None:
         pages = {"arena_pages": min(self.arena, self.ram) // PAGE_SIZE, "ram_pages": self.ram // PAGE_SIZE}
-        pages["cache_pages"] = 2 * self.arena // PAGE_SIZE
+        pages |= {"cache_pages": 2 * self.arena // PAGE_SIZE, "max_output_delay_ns": self.max_output_delay_ns}
         policy = replace(BASE, interval=self.interval, max_throttle=self.max_throttle, disks=True, **pages)  # type: ignore[arg-type]
         self.machine = PrimaryMachine(policy, PairOwnerArbiter(), 1, 0)
         self.log: list[e.Instruction] = []  # all instructions but the routine ones
@@ -62,15 +64,22 @@ class Guest:
         self.failures: list[e.PrimaryEvent] = []  # the results of the next attempts to suspend
         self._unread = 0  # bytes that the first pass has left
         self._dirty = self._writes = 0.0  # bytes
+        self._new = 0.0  # bytes that were dirtied since the last capture
         self.hot = 0  # pages that a checkpoint has left in the log; they are written first, and so hide the most
         self._arenas: dict[int, tuple[int, int]] = {}  # the bytes of memory and of writes in each
         self._result: tuple[int, e.PrimaryEvent] | None = None  # of the call in which the epoch loop is blocked
-        self._works_from = self._ticked = self._next_request = 0
+        self._works_from = self._ticked = self._next_request = self._ran_until = 0
+        self._served_ns = 0  # run time since the oldest request
         self._request: int | None = None  # the time of the oldest one that the guest has not served
         self._replies: list[tuple[int, int, int]] = []  # output epoch, time of the request, time of the reply
         self._open = 1  # output epoch
         self._log_signalled = False
         self.applied_at = 0  # when the secondary has applied the last part
+
+    def longest_wait(self, now: int) -> int:
+        """Return the longest wait of a request, including those that have no reply yet."""
+        pending = [request for _, request, _ in self._replies] + ([] if self._request is None else [self._request])
+        return max([0, *self.waits, *(now - request for request in pending)])
 
     @property
     def _pages(self) -> int:
@@ -89,24 +98,27 @@ class Guest:
         if self._result:
             return self._result[0]
         deadline, message = self.machine.deadline(), self.inbox[0][0] if self.inbox else NEVER
-        reply = self._works_from + 1 if self._request is not None and not self.suspended else NEVER
-        return min(
-            NEVER if deadline is None else deadline, self.machine.flow.count_at, self._ticked + TICK, message, reply
-        )
+        serves = self._request is not None and not self.suspended
+        reply = max(self._works_from, self._ran_until) + max(self.request_ns - self._served_ns, 1) if serves else NEVER
+        count_at = min(self.machine.flow.count_at, self.machine.flow.sample_at)
+        return min(NEVER if deadline is None else deadline, count_at, self._ticked + TICK, message, reply)
 
     def run(self, start: int, end: int) -> None:
         """Let the guest work, unless it is suspended."""
+        self._ran_until = end
         if self.suspended or (ns := end - max(start, self._works_from)) <= 0:
             return
         self.work_ns += ns
         if start <= self._works_from:
             self._dirty = max(self._dirty, self.thaw_bytes)
         self._dirty = max(self._dirty, min(self._dirty + self.load.rate * ns / SECOND, self.load.working_set))
+        self._new = min(self._new + self.load.rate * ns / SECOND, self.load.working_set)
         self._writes += min(self.load.disk_rate * ns / SECOND, RING - self._ring_used)
         if self._ring_used > RING / 2 and not self._log_signalled:
             self._log_signalled = True
             self.inbox.insert(0, (end, e.CheckpointRequested(Trigger.DISKS_FULL)))
-        if self._request is not None:
+        self._served_ns += ns
+        if self._request is not None and self._served_ns >= self.request_ns:
             self._replies.append((self._open, self._request, end))
             self._request = None
             self.machine.handle(e.OutputWaiting(end), end)
@@ -117,16 +129,20 @@ class Guest:
         """Run one iteration of the epoch loop."""
         if self._result:
             (_, event), self._result = self._result, None
+        elif now >= self.machine.flow.sample_at:
+            event = e.BurstSampled(int(self._new) // PAGE_SIZE)
         elif now >= self.machine.flow.count_at:
             event = e.BacklogCounted(self._pages, int(self._writes))
         elif self.inbox and self.inbox[0][0] <= now and now < self._ticked + TICK:
             _, event = self.inbox.pop(0)
         else:
             waiting_ns, self._ticked = now - self._replies[0][2] if self._replies else 0, now
-            event = e.Tick(last_contact, int(self.sent), waiting_ns, round_trip_ns=round_trip_ns)
+            sent = int(self.sent)
+            event = e.Tick(last_contact, sent - sent % MIB, waiting_ns, round_trip_ns=round_trip_ns, transmitted=sent)
         for step in self.machine.handle(event, now):
             assert not self._result, "an instruction with an immediate result must be the last of its batch"
             self._execute(step, now)
+        self.inbox.sort(key=lambda entry: entry[0])
         if self.states[-1:] != [self.machine.state]:
             self.states.append(self.machine.state)
 
@@ -141,7 +157,7 @@ class Guest:
             case e.CaptureDisks(arena):
                 self._result = now, self._stage(arena, 0)
             case e.Precopy(arena):
-                self.hot = 0
+                self.hot = self._new = 0
                 pages = min(self._pages, self.machine.policy.arena_pages, step.max_pages or NEVER)
                 self._result = now + _copy_ns(pages), self._stage(arena, pages)
             case e.Checkpoint() | e.SuspendGuest() if self.failures and not self.suspended:
@@ -168,6 +184,7 @@ class Guest:
                 self._release(NEVER, now)
             case e.DiscardInFlight():
                 self.part, self._arenas = None, {}
+                self.inbox = [entry for entry in self.inbox if not isinstance(entry[1], e.Sent | e.Acked)]
             case e.StartFullSync():
                 self._unread, self._dirty = self.ram, 0
             case e.ProbeGuest():
@@ -210,7 +227,7 @@ class Guest:
 
     def _send_request(self, now: int) -> None:
         if self._request is None and now >= self._next_request:
-            self._request, self._next_request = now, now + self.think_ns
+            self._request, self._next_request, self._served_ns = now, now + self.think_ns, 0
 
     def _release(self, closed: int, now: int) -> None:
         while self._replies and self._replies[0][0] <= closed:

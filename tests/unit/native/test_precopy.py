@@ -78,6 +78,15 @@ def test_pages_known_to_secondary_are_skipped(guest: Guest) -> None:
         guest.precopy(known=known)
 
 
+@pytest.mark.parametrize("limit", [1, 7])
+def test_page_limit_ends_the_iteration(make_guest: Callable[..., Guest], limit: int) -> None:
+    guest = make_guest()
+    for pfn in range(0, 60, 2):
+        guest.write(pfn, b"data")
+    guest.pending.fill()
+    assert limit <= guest.precopy(page_limit=limit).pages < 2 * limit
+
+
 def test_iteration_over_known_pages_stops_at_scan_limit(make_guest: Callable[..., Guest]) -> None:
     """Such an iteration never fills the arena, and the primary serves no requests while it runs."""
     guest = make_guest(capacity=10)

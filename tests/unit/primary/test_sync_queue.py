@@ -30,7 +30,8 @@ class Guest:
         self.uuid = str(UUID(int=len(world.guests)))
         self.fault = ""
         self.changed = PART  # of each part of memory; the secondary has the rest
-        self.machine = Mock(state=PrimaryState.SYNCING, sync_may_wait=True)
+        self.machine = Mock(state=PrimaryState.SYNCING, sync_may_wait=True, transmitting_ns=0)
+        self.machine.flow.window.ns_per_byte = SECOND / (STEPS * PART * MIB)
         self.sync = FullSync()
         self.sync.start(memory * PAGES, peer_empty=True)
         (run_dir := world.directory / route[0]).mkdir(exist_ok=True)
@@ -113,6 +114,28 @@ def test_smaller_sync_preempts_a_larger_one(world: World, route: str, kind: str)
     assert not large.sync.request(world.now).stalled
     world.run(4)
     assert world.run(1) == [100, 0]
+
+
+class SlowGuest(Guest):
+    """Shares a link of 0.1 MiB/s. The first half of its memory is zero."""
+
+    def step(self) -> None:
+        sync, now = self.sync, self.world.now
+        self.machine.flow.window.ns_per_byte = 10 * SECOND / MIB
+        self.driver.update(None, capturing=True)
+        if self.memory and not sync.memory_waits:
+            self.machine.transmitting_ns += SECOND // STEPS
+            if now % (10 * SECOND) == 0:
+                zeros = self.memory // 2 if self.memory == 100 else 0
+                self.memory -= 1 + zeros
+                sync.precopied(PAGES, zeros * PAGES, now)
+
+
+def test_equal_syncs_on_a_slow_link_complete_one_after_another(world: World) -> None:
+    for _ in range(4):
+        world.guests.append(SlowGuest(world, "ab", 0, 100))
+    world.run(100)
+    assert sorted(world.run(200)) == [0, 0, 0, 20]
 
 
 def test_sync_that_waits_for_its_standby_does_not_occupy_its_owner(world: World) -> None:

@@ -63,8 +63,10 @@ class FsyncGuest(Guest):
             super()._execute(step, now)
 
 
-def protected(timeout_ns: int = STOCK, link: float = GIGABIT, ram: int = 2 * GIB) -> tuple[FsyncGuest, Host]:
-    guest = FsyncGuest(freeze_timeout_ns=timeout_ns, ram=ram)
+def protected(
+    timeout_ns: int = STOCK, link: float = GIGABIT, ram: int = 2 * GIB, limit_s: int = 5
+) -> tuple[FsyncGuest, Host]:
+    guest = FsyncGuest(freeze_timeout_ns=timeout_ns, ram=ram, max_output_delay_ns=limit_s * SECOND)
     host = Host([guest], link=10 * GIGABIT)
     host.protect()
     host.link = link
@@ -76,7 +78,7 @@ def protected(timeout_ns: int = STOCK, link: float = GIGABIT, ram: int = 2 * GIB
 @freeze_timeouts
 @pytest.mark.parametrize("link", [GIGABIT, GIGABIT / 40])
 def test_large_fsyncs_use_the_link_and_stay_protected(timeout_ns: int, link: float) -> None:
-    guest, host = protected(timeout_ns, link)
+    guest, host = protected(timeout_ns, link, limit_s=120)
     guest.files, guest.file_bytes = 2, 12 * link + RING
     for _ in range(math.ceil(1.1 * guest.files * guest.file_bytes / link)):
         host.run(1)
@@ -85,6 +87,22 @@ def test_large_fsyncs_use_the_link_and_stay_protected(timeout_ns: int, link: flo
     host.run(RING / link + 3)
     assert not guest._replies or host.now - guest._replies[0][2] < SECOND
     assert (guest.states, guest.log) == ([PrimaryState.PROTECTED], [])
+
+
+@freeze_timeouts
+def test_fsync_that_outlasts_the_limit_releases_waiting_output(timeout_ns: int) -> None:
+    guest, host = protected(timeout_ns)
+    guest.files, guest.file_bytes = 1, 12 * GIGABIT
+    host.run(5)
+    assert not guest.machine.output.buffering
+    host.protect()
+
+
+def test_writes_do_not_wait_for_a_sync_on_a_slow_link() -> None:
+    guest = Guest(Load(disk_rate=50e6), ram=48 * MIB)
+    host = Host([guest], GIGABIT / 100)
+    host.run(6)
+    assert not guest.machine.backpressure
 
 
 def test_late_suspend_without_a_free_arena_gets_its_checkpoint() -> None:
@@ -97,7 +115,7 @@ def test_late_suspend_without_a_free_arena_gets_its_checkpoint() -> None:
 
 @freeze_timeouts
 def test_sync_and_switchover_complete_between_fsyncs(timeout_ns: int) -> None:
-    guest = FsyncGuest(freeze_timeout_ns=timeout_ns, files=1000, file_bytes=600 * MIB)
+    guest = FsyncGuest(freeze_timeout_ns=timeout_ns, files=1000, file_bytes=600 * MIB, max_output_delay_ns=20 * SECOND)
     host = Host([guest])
     host.protect(within_s=120)
     guest.inbox.append((host.now, e.SwitchoverRequested()))

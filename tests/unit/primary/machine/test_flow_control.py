@@ -34,9 +34,9 @@ def protected(guest: Guest, link: float = GIGABIT) -> tuple[Host, Guest]:
     return host, guest
 
 
-def throttled(*, oversized: bool) -> tuple[Host, Guest]:
+def throttled(*, oversized: bool, limit_s: int = 5) -> tuple[Host, Guest]:
     """Return a guest that is suspended: after a checkpoint, or in the middle of an epoch of 8 arenas."""
-    host, guest = protected(Guest(IDLE))
+    host, guest = protected(Guest(IDLE, max_output_delay_ns=limit_s * SECOND))
     guest.load = Load(GIB, 1e12) if oversized else HEAVY
     host.run(2)
     while not guest.suspended:
@@ -60,7 +60,14 @@ def check_random_host(seed: int, most_guests: int) -> None:
     rams = [max(round(share * between(1, 12) / MIB), 48) * MIB for _ in range(count)]
     schedules: list[IntervalPolicy] = [OutputDriven(), Fixed(20 * MS), Fixed(100 * MS), Fixed(SECOND)]
     guests = [
-        Guest(load(ram), ram, rng.choice([32, 128]) * MIB, round(between(MS / 5, 50 * MS)), rng.choice(schedules))
+        Guest(
+            load(ram),
+            ram,
+            rng.choice([32, 128]) * MIB,
+            round(between(MS / 5, 50 * MS)),
+            rng.choice(schedules),
+            max_output_delay_ns=0,  # test_delay_bound.py has the loads that do not fit within a limit
+        )
         for ram in rams
     ]
     for guest in guests:
@@ -127,7 +134,7 @@ def test_throttle_bounds_the_wait_and_uses_the_link(load: Load, cause: ThrottleC
 @pytest.mark.parametrize(
     ("load", "link"),
     [
-        (Load(4 * MIB, 1e10), GIGABIT / 100),  # what the suspend itself dirties
+        (Load(4 * MIB, 1e10), GIGABIT / 20),  # what the suspend itself dirties
         (Load(GIB, 0.8 * GIGABIT), GIGABIT),
         (Load(disk_rate=0.8 * GIGABIT), GIGABIT),
         (Load(52 * MIB, 5e9), 10 * GIGABIT),  # a Java service
@@ -222,10 +229,9 @@ def test_short_outage_under_load_keeps_the_replica() -> None:
     assert guest.states == [*ALWAYS_PROTECTED, PrimaryState.DISCONNECTED, PrimaryState.PROTECTED]
 
 
-def outage(load: Load, seconds: int, stall_timeout_ns: int = 60 * SECOND) -> Guest:
+def outage(load: Load, seconds: int, limit_s: int) -> Guest:
     """Return a guest 11 s after an outage of the link."""
-    host, guest = protected(Guest(IDLE, ram=GIB, interval=Fixed(100 * MS)))
-    guest.inbox.append((host.now, e.PolicyChanged(replace(guest.machine.policy, stall_timeout_ns=stall_timeout_ns))))
+    host, guest = protected(Guest(IDLE, ram=GIB, interval=Fixed(100 * MS), max_output_delay_ns=limit_s * SECOND))
     guest.load = load
     host.run(2)
     host.link, host.heartbeats = 0, False
@@ -237,19 +243,21 @@ def outage(load: Load, seconds: int, stall_timeout_ns: int = 60 * SECOND) -> Gue
 
 @pytest.mark.parametrize(("rate", "seconds"), [(2e9, 8), (1e12, 8), (GIGABIT / 2, 20)])
 def test_backlog_of_a_long_outage_is_sent_as_one_epoch(rate: float, seconds: int) -> None:
-    guest = outage(Load(GIB, rate), seconds)
+    guest = outage(Load(GIB, rate), seconds, limit_s=seconds + 15)
     assert e.SendInvalidate not in kinds(guest.log)
     assert guest.machine.state is PrimaryState.PROTECTED
     assert guest.waits
 
 
-def test_clients_do_not_wait_for_a_backlog_that_outlasts_the_stall_timeout() -> None:
-    assert PrimaryState.INVALIDATING in outage(HEAVY, 8, stall_timeout_ns=3 * SECOND).states
+def test_clients_do_not_wait_for_a_backlog_that_outlasts_the_limit() -> None:
+    guest = outage(HEAVY, 8, limit_s=5)
+    assert PrimaryState.INVALIDATING in guest.states
+    assert max(guest.waits) < 10 * SECOND  # the outage, and the grace after it
 
 
 @each_failure
 def test_passing_failure_under_load_keeps_the_protection(failure: e.PrimaryEvent) -> None:
-    host, guest = throttled(oversized=False)
+    host, guest = throttled(oversized=False, limit_s=15)  # the guest dirties all of its memory meanwhile
     guest.failures = 5 * [failure]
     host.run(12)
     assert guest.states == ALWAYS_PROTECTED
@@ -291,7 +299,7 @@ def test_yield_waits_for_a_large_part_on_a_shared_link() -> None:
 
 @pytest.mark.parametrize("oversized", [False, True])
 def test_switchover_completes_under_load(oversized: bool) -> None:
-    host, guest = throttled(oversized=oversized)
+    host, guest = throttled(oversized=oversized, limit_s=30)
     guest.inbox.append((host.now, e.SwitchoverRequested()))
     host.run(12 if oversized else 0.5)
     assert (guest.machine.state, guest.suspended) == (PrimaryState.HANDED_OVER, True)

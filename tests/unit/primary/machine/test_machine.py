@@ -616,14 +616,15 @@ def test_deferred_full_sync_does_not_stall() -> None:
     assert kinds(machine.handle(e.FramesMissing(epoch, 0, None), now)) == [e.SendPart]
 
 
-def test_deferred_epoch_of_protected_guest_counts_as_progress() -> None:
+@pytest.mark.parametrize(("has_client", "state"), [(False, "protected"), (True, "invalidating")])
+def test_deferred_epoch_is_progress_but_no_client_waits_for_it(has_client: bool, state: str) -> None:
     """The secondary defers it only while the work ahead of it advances, such as the commit of a large epoch."""
     machine = protected()
     pause = send_next(machine)
     for now in range(500 * MS, 2 * BASE.stall_timeout_ns, 500 * MS):
         machine.handle(e.Deferred(pause.epoch, pause.part), now)
-        machine.handle(e.Tick(now, waiting_ns=now), now)
-    assert str(machine.state) == "protected"
+        machine.handle(e.Tick(now, waiting_ns=now * has_client), now)
+    assert str(machine.state) == state
 
 
 def test_stale_deferral_is_ignored() -> None:

@@ -50,8 +50,8 @@ def test_exceeded_delay_releases_output_after_invalidation() -> None:
     machine = protected(ack_timeout_ns=10_000 * MS)
     send_next(machine)
     now = 5200 * MS
-    assert e.SendInvalidate not in kinds(tick_waiting(machine, now, LIMIT))
-    assert e.SendInvalidate in kinds(tick_waiting(machine, now))
+    assert e.SendInvalidate not in kinds(tick_waiting(machine, now, 4500 * MS))
+    assert e.SendInvalidate in kinds(tick_waiting(machine, now, 4501 * MS))
     assert machine.state is p.PrimaryState.INVALIDATING
     assert "--max-output-delay" in str(machine.reason)
     assert machine.output.buffering, "until the secondary has confirmed"

@@ -100,7 +100,7 @@ def test_fsfreeze_without_the_settings_stalls_once_and_costs_the_replica_only_wi
     engine.run(30 * SECOND)
     (attempt,) = engine.guest.attempts
     assert engine.checkpoints[1] == attempt + STOCK + FIRST_RUN_NS
-    assert engine.invalidations == [BASE.max_output_delay_ns + POLL] * clients
+    assert engine.invalidations == [0.9 * BASE.max_output_delay_ns + POLL] * clients
     assert engine.is_protected
 
 

@@ -23,6 +23,7 @@ from checkpointd.primary.send.compressor import Compressor
 from checkpointd.primary.status import EngineReporter
 from checkpointd.util.clock import Clock
 from checkpointd.util.problem import Problem
+from checkpointd.wire import bulk_client
 from checkpointd.wire.bulk_client import READABLE, WRITABLE, BulkLink
 from checkpointd.wire.compression import FrameCodec
 from checkpointd.wire.credit import MAX_CREDIT
@@ -38,7 +39,7 @@ from checkpointd.wire.frames import (
     seal,
     unpack_frames,
 )
-from checkpointd.wire.sockets import Endpoint
+from checkpointd.wire.sockets import Endpoint, TcpBytes
 
 MIB = 1 << 20
 SESSION = SendSession(7, 1, DigestKey(bytes(32)))
@@ -283,6 +284,17 @@ def test_slow_link_does_not_time_out(bench: Bench) -> None:
         bench.run(4)
         bench.confirm(message)
     assert bench.reports == [Sent(5, 0)]
+
+
+def test_message_that_takes_minutes_fails_only_once_its_bytes_stop(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk_client, "tcp_bytes", lambda _: TcpBytes(min(bench.now // 10**9, 120)))
+    bench.send(LARGE[:1])
+    bench.run(124)
+    assert not bench.reports
+    bench.run(2)
+    assert [type(each) for each in bench.reports] == [SendFailed]
 
 
 def test_lost_connection_fails_only_a_job_that_has_used_it(bench: Bench) -> None:

@@ -1,0 +1,177 @@
+"""--max-output-delay in simulated time: no client waits longer, on any link, and a guest that fits is protected."""
+
+from __future__ import annotations
+
+import math
+import random
+
+import pytest
+
+from checkpointd.primary.machine import PrimaryState, admission, policy
+from checkpointd.primary.machine import events as e
+from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, SECOND, Guest, Host, Load
+from tests.support.rigs.primary_machine import BASE, MS
+
+LIMIT = BASE.max_output_delay_ns
+MEGABIT = GIGABIT / 1000
+IDLE = Load(MIB // 32, 1e9)
+
+
+def client_of(load: Load, ram: int) -> Guest:
+    return Guest(load, ram, request_ns=4 * MS, think_ns=200 * MS)
+
+
+def slowed(guest: Guest, link: float) -> Host:
+    """Protect the guest on a fast link while it is idle. Then slow the link down, and start its load."""
+    load, guest.load = guest.load, IDLE
+    host = Host([guest], 100 * GIGABIT)
+    host.protect()
+    host.link, guest.load = link, load
+    return host
+
+
+def restart_secondary(host: Host) -> None:
+    for guest in host.guests:
+        guest.inbox.append((host.now, e.HelloAcked(same_process=False, has_image=False)))
+    host.run(0.1)
+
+
+def stalls(guest: Guest) -> int:
+    return sum(wait > SECOND for wait in guest.waits)
+
+
+@pytest.mark.representative
+@pytest.mark.parametrize("megabits", [1, 10, 100, 1000, 10_000])
+@pytest.mark.parametrize("working_set", [4 * MIB, 64 * MIB, GIB, 32 * GIB])
+@pytest.mark.parametrize("rate", [4e9, 1e12])
+def test_no_client_waits_beyond_the_limit(megabits: int, working_set: int, rate: float) -> None:
+    guest = client_of(Load(working_set, rate), max(working_set, 48 * MIB))
+    host = slowed(guest, megabits * MEGABIT)
+    host.run(15)
+    restart_secondary(host)
+    host.run(min(3 * guest.ram / host.link, 150))
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
+def check_random_site(seed: int) -> None:
+    """Loads, the link and the secondary's speed change at random. Finally the guests are idle, and have to fit."""
+    rng = random.Random(seed)
+
+    def between(low: float, high: float) -> float:
+        return math.exp(rng.uniform(math.log(low), math.log(high)))
+
+    link = between(MEGABIT, 10 * GIGABIT)
+    rams = [min(max(round(link * between(2, 30) / MIB), 8) * MIB, 32 * GIB) for _ in range(rng.randint(1, 3))]
+    host = Host([client_of(IDLE, ram) for ram in rams], link, round(between(MS / 10, 50 * MS)))
+    for _ in range(6):
+        for guest in host.guests:
+            guest.load = rng.choice([IDLE, *2 * [Load(round(between(guest.ram / 64, guest.ram)), between(1e6, 1e12))]])
+        host.link = max(link * between(0.05, 2), MEGABIT)
+        host.apply_rate = rng.choice([math.inf, math.inf, host.link * between(0.3, 2)])
+        if rng.random() < 0.3:
+            restart_secondary(host)
+        host.run(between(2, 40))
+    for guest in host.guests:
+        guest.load = IDLE
+    host.link, host.apply_rate = link, math.inf
+    host.protect(within_s=1000 + 3 * sum(rams) / link)
+    for guest in host.guests:
+        assert guest.longest_wait(host.now) <= LIMIT
+        assert PrimaryState.STOPPED not in guest.states
+
+
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 40))])
+def test_bound_holds_while_loads_and_links_change(seed: int) -> None:
+    check_random_site(seed)
+
+
+def too_busy() -> tuple[Host, Guest]:
+    """Return a guest that rewrites 64 MiB, a while after its sync on 8 Mb/s has started."""
+    guest = client_of(Load(64 * MIB, 4e9), 96 * MIB)
+    host = Host([guest], 8 * MEGABIT)
+    host.run(300)
+    return host, guest
+
+
+def test_guest_that_cannot_be_protected_keeps_its_speed_and_spares_the_link() -> None:
+    host, guest = too_busy()
+    sent = guest.sent
+    host.measure(600)
+    assert (guest.work_ns, guest.states) == (600 * SECOND, [PrimaryState.SYNCING])
+    assert guest.sent - sent < 0.15 * 600 * host.link
+
+
+def test_link_of_the_reported_rate_protects_the_guest() -> None:
+    host, guest = too_busy()
+    problem = guest.machine.shortfall
+    assert problem
+    assert "needs about 19.2MiB/s" in problem.message
+    assert "gets 914KiB/s" in problem.message
+    host.link = 19.2 * MIB
+    host.protect(within_s=180)
+    host.measure(60)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+
+
+def test_sync_completes_soon_after_the_load_ends() -> None:
+    host, guest = too_busy()
+    guest.load = IDLE
+    host.protect(within_s=30 + 64 * MIB / host.link)
+
+
+def test_guest_that_only_a_throttle_shows_to_be_too_busy_is_rarely_stalled() -> None:
+    """No sample of the running guest has the pages that each resume dirties."""
+    guest = client_of(Load(64 * MIB, 2e6), 96 * MIB)
+    guest.thaw_bytes = 64 * MIB
+    host = Host([guest], 8 * MEGABIT)
+    host.run(300)
+    assert guest.longest_wait(host.now) <= LIMIT
+    host.measure(300)
+    assert stalls(guest) <= 8
+    assert guest.work_ns > 0.95 * 300 * SECOND
+
+
+@pytest.mark.parametrize("apply_rate", [40e3, 1e6])
+def test_slow_volume_on_the_standby_does_not_freeze_the_guest(apply_rate: float) -> None:
+    guest = client_of(Load(MIB, 1e8, disk_rate=5e7), 48 * MIB)
+    host = slowed(guest, GIGABIT)
+    host.apply_rate = apply_rate
+    host.run(120)
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
+def test_switchover_that_would_exceed_the_limit_is_cancelled() -> None:
+    guest = client_of(Load(4 * MIB, 1e12), 48 * MIB)
+    host = slowed(guest, GIGABIT)
+    host.run(1)
+    guest.inbox.append((host.now, e.SwitchoverRequested()))
+    while not guest.machine.guest_stopped:
+        host.run(0.001)
+    host.link = MEGABIT
+    host.run(60)
+    assert PrimaryState.HANDED_OVER not in guest.states
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
+def test_without_a_limit_any_guest_is_protected() -> None:
+    guest = Guest(Load(64 * MIB, 4e9), 96 * MIB, max_output_delay_ns=0)
+    Host([guest], 8 * MEGABIT).protect()
+
+
+@pytest.mark.parametrize("megabits", [1, 10])
+def test_syncs_that_share_a_slow_link_are_never_abandoned(megabits: int) -> None:
+    host = Host([Guest(Load(), 8 * MIB, think_ns=1000 * SECOND) for _ in range(4)], megabits * MEGABIT)
+    host.protect(within_s=1.1 * 32 * MIB / host.link)
+    assert all(guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED] for guest in host.guests)
+
+
+def test_planted_suspension_without_a_limit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(policy, "SUSPENSION_FRACTION", math.inf)
+    with pytest.raises(AssertionError):
+        test_guest_that_only_a_throttle_shows_to_be_too_busy_is_rarely_stalled()
+
+
+def test_planted_admission_of_every_guest_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "BURST_SHARE", 1000)
+    with pytest.raises(AssertionError):
+        test_guest_that_cannot_be_protected_keeps_its_speed_and_spares_the_link()
