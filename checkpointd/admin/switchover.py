@@ -130,7 +130,7 @@ def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
 def _is_owned_by(run_dir: Path, state_dir: Path, guest: str, host: str) -> bool:
     """Return whether a guest of a pair runs on `host`, or this host has handed it over to that one."""
     if found := daemons.find(run_dir, PrimaryStatus, guest):
-        return _is_same_host(host, socket.gethostname()) and not _is_peer(found[1], host)
+        return not _is_peer(found[1], host) and _is_same_host(host, socket.gethostname())
     if (standby := daemons.find(run_dir, ReplicaStatus, guest)) and standby[1].peer_connected:
         return _is_same_host(host, standby[1].peer or "")
     records = [each for store in OwnershipStore.all_in(state_dir) for each in store.records(unreadable={})]

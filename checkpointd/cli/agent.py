@@ -23,7 +23,7 @@ The dashboard, the alerts and their routing are in deploy/grafana and deploy/pro
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s [--metrics HOST:PORT] [option ...]"
+    parser.usage = "%(prog)s [--metrics IP:PORT] [option ...]"
     options.add_arguments(parser, AgentOptions, ("metrics", "event_hook"))
     declare(parser, Kind.SERVICE)
 

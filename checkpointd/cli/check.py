@@ -33,9 +33,9 @@ Check whether a guest can be protected, and whether a failover would work. The c
 guest, and queries the secondary. It does not change the guest. It reads the same file and environment as
 `checkpointd primary`. On a Xen release that was not tested in the lab, it runs a self-test on a scratch domain.
 
-  checkpointd check web --secondary beta.lan
-  checkpointd check web --secondary beta.lan --mode colo
-  checkpointd check web --secondary beta.lan --estimate
+  checkpointd check web --secondary 192.0.2.2
+  checkpointd check web --secondary 192.0.2.2 --mode colo
+  checkpointd check web --secondary 192.0.2.2 --estimate
 
 --estimate measures for about five seconds how fast the guest changes its memory and disks, how long a pause takes,
 and the rate of the link. It warns if the guest writes faster than the link. That suspends the guest briefly up to 30
@@ -52,7 +52,7 @@ this host were lost. Otherwise it is the exit code of the first refusal."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--secondary HOST] [--estimate] [option ...]"
+    parser.usage = "%(prog)s GUEST [--secondary IP] [--estimate] [option ...]"
     options.add_arguments(parser, PrimaryOptions, EVERYDAY_OPTIONS, OTHER_OPTIONS)
     parser.add_argument(
         "--estimate",

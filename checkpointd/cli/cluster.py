@@ -22,6 +22,7 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import paths, registry
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
+from checkpointd.daemon.options import HostNameError, address_hint
 from checkpointd.daemon.units import parse_duration
 from checkpointd.ha.schema import Desired
 from checkpointd.util.errors import ClusterError, DaemonError, UsageError
@@ -125,8 +126,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     join.add_argument(
         "--address",
         action="append",
-        metavar="ADDRESS[,...]",
-        help="the address for replication and for other agents; for redundant links, several IP addresses in order of "
+        metavar="IP[,...]",
+        help="the IP address for replication and for other agents; for redundant links, several in order of "
         "preference (default: the one that reaches etcd)",
     )
     join.add_argument(
@@ -329,7 +330,11 @@ def _join(args: argparse.Namespace) -> int:
         "etcd_zones",
         "replace",
     )
-    request = hosts.JoinRequest(endpoints=etcd.parse_endpoints(args.etcd), **{n: getattr(args, n) for n in options})
+    try:
+        endpoints = etcd.parse_endpoints(args.etcd)
+    except HostNameError as error:
+        raise UsageError(f"{error}. {address_hint('--etcd', args.etcd)}") from error
+    request = hosts.JoinRequest(endpoints=endpoints, **{n: getattr(args, n) for n in options})
     args.result.changed, message = hosts.join(args.state_dir, request, timeout_factor())
     args.result.line(message)
     if args.no_start:

@@ -18,7 +18,7 @@ suspends it, copies its changes since the last checkpoint (an epoch), resumes it
 The output is buffered until the secondary acknowledges the epoch that produced it. With --mode colo the secondary also
 runs the guest, and output leaves as soon as both have produced it.
 
-  checkpointd primary web --secondary beta.lan     after `keys trust`
+  checkpointd primary web --secondary 192.0.2.2    after `keys trust`
   checkpointd primary --domid 4 --interval 100ms   with a local secondary
 
 SIGTERM or Ctrl-C stops protection cleanly, and the guest continues unprotected. `checkpointd reload` changes options
@@ -26,7 +26,7 @@ while the guest stays protected. SIGHUP reloads the configuration file."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--secondary HOST] [option ...]"
+    parser.usage = "%(prog)s GUEST [--secondary IP] [option ...]"
     options.add_arguments(
         parser, PrimaryOptions, ("guest", "domid", "secondary", "interval", "max_overhead", "mode", "on_peer_loss")
     )

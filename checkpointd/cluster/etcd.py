@@ -24,6 +24,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
 from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
+from checkpointd.daemon.options import ip_host
 from checkpointd.util.closing import Closing
 from checkpointd.util.codec import one_line, serializable
 from checkpointd.util.errors import ClusterError, UsageError, cluster_install_hint
@@ -95,7 +96,7 @@ def restored(cluster_id: str, expected: str) -> Problem:
 
 
 def parse_endpoints(text: str) -> tuple[str, ...]:
-    """Return the URLs in a comma-separated list, each as SCHEME://HOST:PORT. Raises UsageError."""
+    """Return the URLs in a comma-separated list, each as SCHEME://IP:PORT. Raises UsageError, or its HostNameError."""
     urls = []
     for given in text.split(","):
         try:
@@ -104,7 +105,8 @@ def parse_endpoints(text: str) -> tuple[str, ...]:
         except ValueError:
             host = None
         if not host or url.scheme not in ("http", "https") or url.path.strip("/") or url.query or url.username:
-            raise UsageError(f"{given!r} is not the URL of an etcd member. Use the form https://HOST:{CLIENT_PORT}.")
+            raise UsageError(f"{given!r} is not the URL of an etcd member. Use the form https://IP:{CLIENT_PORT}.")
+        host = ip_host(host)
         if url.scheme == "http" and not is_loopback(host):
             raise UsageError(
                 f"{given} is not encrypted, and write access to etcd controls every host. Use https:// with "
@@ -118,7 +120,7 @@ def is_loopback(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
-        return host == "localhost"
+        return False
 
 
 # -------------------------------------------------------------------- conditions and operations

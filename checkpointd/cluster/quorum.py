@@ -40,7 +40,7 @@ def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | 
             return Problem(
                 NO_SPARE_QUORUM,
                 f"etcd may not survive the loss of a host: {host.name} has no current list of its members.",
-                f"If this lasts, check the agent on {host.name}, its name resolution, and its network to etcd.",
+                f"If this lasts, check the agent on {host.name}, and its network to etcd.",
             )
     for lost, survivor, consequence in (
         (owner, standby, "the guest would not fail over"),
@@ -113,8 +113,11 @@ def _after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | N
     if remaining == members.keys() and not any(each.cut_off for each in survivor.members.values()):  # etcd is unchanged
         return None if any(each.usable for each in survivor.members.values()) else unreachable(members)
     if len(remaining) < majority:
-        if unresolved := names(id_ for id_, member in members.items() if member.local is None):
-            return f"Members whose addresses {lost.name} cannot resolve: {unresolved}.", "Repair its name resolution."
+        if unknown := names(id_ for id_, member in members.items() if member.local is None):
+            return (
+                f"Members that advertise no IP address to their peers: {unknown}.",
+                "Run `etcdctl member update ID --peer-urls=https://IP:2380` for each.",
+            )
         local = names(members.keys() - remaining)
         return (
             f"A quorum needs {majority} of {len(members)}. Members on {lost.name}: {local}.",

@@ -253,7 +253,7 @@ class MemberReport:
     """One voting member of etcd, as probed from one host."""
 
     name: str  # in etcd; only for messages
-    local: bool | None = None  # it has an address of this host; None: none of its addresses can be resolved
+    local: bool | None = None  # it has an address of this host; None: unknown, or its peer URL has a host name
     healthy: bool = False  # it has served a linearizable read
     usable: bool = False  # it has done so at one of the URLs through which this host writes
     client_routes: tuple[Route, ...] = ()  # to those URLs, which may belong to a proxy

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -14,6 +14,7 @@ from checkpointd.devices.net import host_only, topology
 from checkpointd.devices.net.address_probe import AddressProbe
 from checkpointd.devices.net.uplink import Attachment, Bridged, UplinkCheck
 from checkpointd.util.closing import Closing
+from checkpointd.util.fence_device import normalized_address
 from checkpointd.util.fitness import OK, UNKNOWN, Condition, Evidence
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.problem import Problem
@@ -54,7 +55,6 @@ class ClientNetworkTest(Closing):
         self._events: topology.LinkEvents | None = None
         self._links = UNKNOWN
         self._tests_left = 0  # until the interfaces are read again
-        self._resolved: dict[str, str] = {}  # the addresses of `network.replication`
         self._probes: dict[str, AddressProbe] = {}  # by bridge
         self._unanswered = 0
         self._has_replied = False
@@ -79,7 +79,7 @@ class ClientNetworkTest(Closing):
         check = UplinkCheck(
             interfaces,
             route=_default_route(),
-            replication=self._replication,
+            replication=[*filter(None, map(normalized_address, self._network.replication))],
             expected=known.union(self._network.uplinked),
             probed=self._network.probe_address is not None,
         )
@@ -89,13 +89,6 @@ class ClientNetworkTest(Closing):
                 make_private_directory(self._directory)
                 (self._directory / name).touch()
         return Evidence(Condition.OK, host_only.check(self._attachments, interfaces)) if result.ok else result
-
-    def _replication(self) -> Iterator[str]:
-        for host in self._network.replication:
-            with suppress(OSError, UnicodeError):
-                if host not in self._resolved:
-                    self._resolved[host] = topology.resolve(host)
-                yield self._resolved[host]
 
     def _probe(self, address: str) -> Evidence:
         """Count requests and not time, so that a busy host misses no reply."""

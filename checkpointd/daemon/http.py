@@ -13,6 +13,7 @@ import logging
 import math
 import select
 import socket
+import socketserver
 import sys
 import threading
 import time
@@ -70,9 +71,9 @@ class HealthServer(Closing):
         }
         try:
             self._server = _Server(self, host, port)
-        except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
+        except OSError as error:
             raise ListenError(
-                f"Cannot listen on --metrics {host}:{port}: {getattr(error, 'strerror', error)}. "
+                f"Cannot listen on --metrics {host}:{port}: {error.strerror}. "
                 "Choose another address, or use --no-metrics."
             ) from error
         self._thread = threading.Thread(target=self._server.serve, name="http", daemon=True)
@@ -152,7 +153,7 @@ def _verdict(reasons: list[str]) -> _Response:
     return _text(HTTPStatus.OK, "ok")
 
 
-class _Server(http.server.ThreadingHTTPServer):
+class _Server(socketserver.ThreadingTCPServer):  # http.server's subclass queries the name server for its own address
     """An HTTP server with at most CONNECTIONS open connections, and at most as many more that are closing.
 
     A new connection evicts the oldest, and waits while too many are still closing.
@@ -168,7 +169,7 @@ class _Server(http.server.ThreadingHTTPServer):
         self._since: dict[socket.socket, float] = {}  # when each open connection was accepted, the oldest first
         self._ending: set[socket.socket] = set()  # connections shut down whose threads have not ended
         self._changed = threading.Condition()
-        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        family, _, _, _, address = socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST)[0]
         self.address_family = family
         self._stopped = Wake()
         super().__init__(address, _Handler)  # type: ignore[arg-type] # IPv6 has more

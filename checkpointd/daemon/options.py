@@ -14,6 +14,7 @@ import ipaddress
 import os
 import re
 import shlex
+import socket
 import tomllib
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -285,27 +286,46 @@ def directory() -> ValueType:
 _IPV6 = r"[0-9A-Fa-f:.]+(?:%[\w.-]+)?"  # an address in brackets, with the interface of a link-local address
 
 
+class HostNameError(BadValueError):
+    """An option has a host name in place of an IP address."""
+
+
+def ip_host(text: str) -> str:
+    """Return `text` if it is an IP address, and 127.0.0.1 for `localhost`. Raises HostNameError.
+
+    A name would be resolved again for each connection, and the name server may be a guest that is waiting for it.
+    """
+    if text == "localhost":
+        return "127.0.0.1"
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        raise HostNameError(f"{text!r} is not an IP address, and a recovery must not need a name server") from None
+    return text
+
+
+def address_hint(flag: str, text: str) -> str:
+    """Return the remedy for a HostNameError in the value of a flag. Blocks while it queries the name server."""
+    host = r"(?:^|(?<=,))(\s*(?:\w+://)?)([\w.-]+)(?=(?::\w+){0,2}/?\s*(?:,|$))"  # before any ports
+    with suppress(OSError, UnicodeError):
+        corrected = re.sub(host, lambda match: match[1] + socket.gethostbyname(match[2]), text)
+        if corrected != text and "127.0.1.1" not in corrected:  # Debian's address for the host's own name
+            return f"Use `{flag} {corrected}`."
+    return f"Pass an IP address to {flag}."
+
+
 def hosts() -> ValueType:
     """See parse_hosts()."""
-    return ValueType("HOST[,...]", parse_hosts)
+    return ValueType("IP[,...]", parse_hosts)
 
 
 def parse_hosts(text: str) -> tuple[str, ...]:
-    """Parse a host name, or comma-separated IP addresses, without a port. Brackets around an IPv6 address are optional.
-    Raises BadValueError.
-    """
-    found = tuple(_host(each.strip()) for each in text.split(","))
-    # libzmq resolves names in the thread that sends heartbeats, and the failed link may be the one to the name server.
-    distinct = set(map(normalized_address, found)) - {None, "0.0.0.0", "::"}  # noqa: S104 - they are rejected
+    """Parse comma-separated IP addresses, without a port. IPv6 may be in brackets. Raises BadValueError."""
+    found = tuple(ip_host(re.sub(rf"^\[({_IPV6})\]$", r"\1", each.strip())) for each in text.split(","))
+    distinct = set(map(normalized_address, found)) - {"0.0.0.0", "::"}  # noqa: S104 - they are rejected
     if len(found) > 1 and not len(distinct) == len(found) <= ADDRESSES_MAX:
         raise BadValueError(f"{text!r} is not a list of up to {ADDRESSES_MAX} different IP addresses")
     return found
-
-
-def _host(text: str) -> str:
-    if match := re.fullmatch(rf"\[({_IPV6})\]|([^\s\[\]/]{{1,253}})", text):
-        return match[1] or match[2]
-    raise BadValueError(f"{text!r} is not a host name or address")
 
 
 def _is_ipv6(text: str) -> bool:
@@ -341,10 +361,10 @@ def endpoint(control_port: int, bulk_port: int) -> ValueType:
         if not ports:
             return SecondaryAddress(host, control_port, bulk_port, tuple(fallbacks))
         if len(ports) != 2:
-            raise BadValueError(f"{text!r} is neither HOST nor HOST:CONTROLPORT:BULKPORT")
+            raise BadValueError(f"{text!r} is neither IP nor IP:CONTROLPORT:BULKPORT")
         return SecondaryAddress(host, _port(ports[0]), _port(ports[1]), tuple(fallbacks))
 
-    return ValueType("HOST[,...][:CONTROLPORT:BULKPORT]", parse)
+    return ValueType("IP[,...][:CONTROLPORT:BULKPORT]", parse)
 
 
 def address(*, auto: bool) -> ValueType:
@@ -353,12 +373,11 @@ def address(*, auto: bool) -> ValueType:
     def parse(text: str) -> ListenAddress:
         host, ports = _split_address(text)
         if len(ports) != 1:
-            raise BadValueError(f"{text!r} is not HOST:PORT")
-        if auto and ports[0] == "auto":
-            return ListenAddress(host, None)
-        return ListenAddress(host, _port(ports[0], low=0))
+            raise BadValueError(f"{text!r} is not IP:PORT")
+        port = None if auto and ports[0] == "auto" else _port(ports[0], low=0)
+        return ListenAddress(ip_host(host), port)
 
-    return ValueType("HOST:PORT", parse)
+    return ValueType("IP:PORT", parse)
 
 
 def name_of(field_name: str) -> str:
@@ -493,7 +512,10 @@ def load(
         try:
             values[given.field] = row.kind.parse(given.text)
         except BadValueError as error:
-            errors.add(given.where, str(error), given.field)
+            # Only for a flag, because daemons check the file while they run, and must not wait for a name server.
+            has_name = isinstance(error, HostNameError) and given.where.startswith("--")
+            hint = f". {address_hint(given.where, given.text)}" if has_name else ""
+            errors.add(given.where, f"{error}{hint}", given.field)
     options = cls(**values)
     check_consistent(options, errors)
     return options

@@ -68,9 +68,7 @@ class BulkLink:
         is_stable: Callable[[str], bool] = lambda address: True,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """The functions are ControlLink's `bulk_address`, `version` and is_bulk_stable(). Its address also avoids
-        another DNS lookup.
-        """
+        """The functions are ControlLink's `bulk_address`, `version` and is_bulk_stable()."""
         self._context = context
         self._endpoint = endpoint  # with the address of the current socket, once there is one
         self._keys = keys

@@ -88,7 +88,6 @@ class ControlLink:
         self.problem: Problem | None = connect_errors.connecting(endpoint)  # why there is no connection
         # When the last connection that delivered a message ended, by the link's clock; None: it is still open.
         self.lost_ns: int | None = None
-        self._resolved = ""  # the IP address from which the last message came
         self.bad_frames = 0
         self._thread = threading.Thread(target=self._run, name="control-link", daemon=True)
 
@@ -134,13 +133,13 @@ class ControlLink:
 
     @property
     def peer_address(self) -> str:
-        """The IP address that identifies the secondary's host, whichever link is in use; "": not known yet."""
-        return self._endpoint.host if self._endpoint.fallbacks else self._resolved
+        """The IP address that identifies the secondary's host, whichever link is in use."""
+        return self._endpoint.host
 
     @property
     def bulk_address(self) -> str:
-        """The IP address at which to reach the bulk port now; "": not known yet."""
-        return self._bulk.active.endpoint.host if self._endpoint.fallbacks else self._resolved
+        """The IP address at which to reach the bulk port now."""
+        return self._bulk.active.endpoint.host
 
     def has_failed(self, address: str) -> bool:
         """Return whether one of the secondary's ports replies at another address, but not at this one. Thread-safe."""
@@ -258,7 +257,6 @@ class ControlLink:
             if message is None:
                 continue
             self.last_received_ns, self.lost_ns = now, None
-            self._resolved = str(frames[0].get("Peer-Address"))
             if self._session.rtt_ns is not None and self._on_rtt is not None:
                 self._on_rtt(self._session.rtt_ns)
                 self._session.rtt_ns = None

@@ -110,7 +110,7 @@ class Listener(Closing):
             listener.setsockopt(net.IPPROTO_IP, _IP_FREEBIND, absent_ok)
             if family == net.AF_INET6:
                 listener.setsockopt(net.IPPROTO_IPV6, net.IPV6_V6ONLY, 0)
-            where = net.getaddrinfo(None if address == "*" else address, self.port, family, flags=net.AI_PASSIVE)
+            where = net.getaddrinfo(address, self.port, family, flags=net.AI_NUMERICHOST)
             listener.bind(where[0][4])
             listener.listen(BACKLOG)
             self.port = listener.getsockname()[1]

@@ -79,7 +79,7 @@ class MirrorLink:
     ) -> MirrorLink:
         """Start to connect to the address that `control` has selected. Raises WireError."""
         address = control.bulk_address
-        socket = dealer(context, endpoint.at(address or endpoint.host), keys, BULK)
+        socket = dealer(context, endpoint.at(address), keys, BULK)
         return cls(socket, session, term, control.version, lambda: control.bulk_address != address)
 
     def queue(self, record: bytes) -> None:

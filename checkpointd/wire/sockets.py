@@ -90,7 +90,7 @@ BULK: Final = Traffic(io_threads=_ALL_BUT_FIRST, waiting=16, payload_max=BULK_PA
 class Endpoint:
     """The addresses and ports of a secondary, and the public key that it must prove to have."""
 
-    host: str  # a name, which is resolved to IPv4 only, or an address of IPv4 or IPv6
+    host: str  # an address of IPv4 or IPv6
     key: bytes  # public key of the secondary, 40 characters of Z85
     control_port: int = CONTROL_PORT
     bulk_port: int = BULK_PORT
@@ -183,7 +183,6 @@ def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
         for link in endpoint.links:
-            # Only for IPv6 literals: with this option libzmq resolves `localhost` to ::1, which may have no listener.
             socket.setsockopt(zmq.IPV6, ":" in link.host)
             socket.connect(f"tcp://{link.address(traffic)}")
     except zmq.ZMQError as error:

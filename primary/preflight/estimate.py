@@ -83,7 +83,7 @@ def estimate(options: PrimaryOptions, facts: Facts, standby: Host | None = None)
             return Estimate(list(sample_results(sample, options.compression)), sample=sample)
     except CheckpointdError as error:
         return Estimate([failed(_NAME, error)])
-    hint = "Start one. In a pair, name it with --secondary HOST."
+    hint = "Start one. In a pair, name it with --secondary IP."
     return Estimate([unknown(_NAME, "no-estimate", "There is no secondary to measure the link with.", hint)])
 
 

@@ -6,8 +6,6 @@ place, so that one run reports every problem.
 
 from __future__ import annotations
 
-import contextlib
-import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -172,14 +170,12 @@ def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, lineage: L
     default = PrimaryOptions.__dataclass_fields__["secondary"].default
     if isinstance(peer, CheckpointdError) and options.secondary == default:
         message = f"No secondary was specified, and none is running on this host: {peer}"
-        return replace(facts, no_secondary=Problem("no-secondary", message, "Add --secondary HOST."))
+        return replace(facts, no_secondary=Problem("no-secondary", message, "Add --secondary IP."))
     return replace(facts, peer=peer)
 
 
 def _check_peer_fence(options: PrimaryOptions) -> Problem | None:
     """Test the fence of the secondary's host, without affecting that host. May take CHECK_TIMEOUT."""
     address = options.secondary.host
-    with contextlib.suppress(OSError, UnicodeError):  # the check of the connection reports an unknown name
-        address = str(socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)[0][4][0])
     fence = host_fence(options, FenceTarget(options.uuid or "", options.guest or "", None, address, ""))
     return (fence.precheck() or fence.check()) if fence else no_fence(address)

@@ -33,7 +33,7 @@ from checkpointd.cluster.membership import (
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.cluster.summary import owner_replaced
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
-from checkpointd.daemon.options import parse_hosts
+from checkpointd.daemon.options import HostNameError, address_hint, parse_hosts
 from checkpointd.daemon.units import BadValueError
 from checkpointd.ha import permits
 from checkpointd.ha.fingerprint import Fingerprint
@@ -136,7 +136,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
             if _publish(client, snapshot, identity, host):
                 break
         # The local member comes first: it is the one that the loss of another host leaves running.
-        endpoints = sorted(request.endpoints, key=lambda url: urlsplit(url).hostname not in (*host.addresses, name))
+        endpoints = sorted(request.endpoints, key=lambda url: urlsplit(url).hostname not in host.addresses)
         membership = Membership(
             state_dir=state_dir,
             host=host.id,
@@ -303,13 +303,10 @@ def _parse_addresses(text: str) -> tuple[str, ...]:
     try:
         addresses = parse_hosts(text)
     except BadValueError as error:
-        raise UsageError(f"{error}. Correct --address.") from error
-    try:
-        valid = not ipaddress.ip_address(addresses[0]).is_unspecified
-    except ValueError:
-        valid = bool(re.fullmatch(r"[A-Za-z][A-Za-z0-9.-]{0,252}", addresses[0]))
-    if not valid:
-        raise UsageError(f"{text!r} is not an IP address or a DNS name of this host. Correct --address.")
+        hint = address_hint("--address", text) if isinstance(error, HostNameError) else "Correct --address."
+        raise UsageError(f"{error}. {hint}") from error
+    if ipaddress.ip_address(addresses[0]).is_unspecified:
+        raise UsageError(f"{text!r} is not an IP address of this host. Correct --address.")
     return addresses
 
 
@@ -318,9 +315,7 @@ def _ports(host: Host) -> set[int]:
 
 
 def _local_address(endpoints: Iterable[str]) -> str:
-    """Return the source address of the route to etcd. Debian resolves the host's own name to a loopback address, so
-    any other address is preferred.
-    """
+    """Return the source address of the route to etcd; a loopback address only if there is no other."""
     found: list[str] = []
     for url in map(urlsplit, endpoints):
         with suppress(OSError):

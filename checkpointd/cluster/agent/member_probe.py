@@ -6,7 +6,6 @@ cluster/quorum.py draws the conclusions.
 from __future__ import annotations
 
 import logging
-import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,9 +18,11 @@ from checkpointd.cluster.etcd import Endpoint, EndpointError, Voter
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import MemberReport, Route
 from checkpointd.cluster.store import IDENTITY
+from checkpointd.daemon.options import HostNameError, ip_host
 from checkpointd.devices.net import topology
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import UsageError
+from checkpointd.util.fence_device import normalized_address
 from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ class MemberProbe(Closing):
         needs_peers = zones or set(local.values()) != {False}
         peers = _concurrently(partial(self._peers, healthy), healthy) if needs_peers else {}
         own_urls = [url for id_ in voters if local[id_] for url in voters[id_].peer_urls]
-        remote = {id_: voter.peer_urls for id_, voter in voters.items() if own_urls and not local[id_]}
+        remote = {id_: voter.peer_urls for id_, voter in voters.items() if own_urls and local[id_] is False}
         cut_off = self._cut_off(membership, own_urls, remote) if remote else set()
         return {
             id_: MemberReport(
@@ -148,9 +149,11 @@ def _runs_here(voter: Voter, replied_at: Iterable[str], own_addresses: set[str])
     def is_own(address: str) -> bool:
         return address in own_addresses or etcd.is_loopback(address)
 
+    if not all(_addresses([url]) for url in voter.peer_urls):  # the other members need a name server to reach it
+        return None
     # Every machine has these addresses, so it is no evidence that a member advertises one.
-    hosts = _hosts((*voter.peer_urls, *voter.client_urls)) - {"0.0.0.0", "::"}  # noqa: S104
-    advertised, replied = _resolve(host for host in hosts if not etcd.is_loopback(host)), _resolve(_hosts(replied_at))
+    hosts = _addresses((*voter.peer_urls, *voter.client_urls)) - {"0.0.0.0", "::"}  # noqa: S104
+    advertised, replied = {host for host in hosts if not etcd.is_loopback(host)}, _addresses(replied_at)
     if not advertised:
         return any(map(is_own, replied)) if replied else None
     # A local reply of a member with a foreign address comes from a proxy, unless this host is behind NAT.
@@ -159,20 +162,16 @@ def _runs_here(voter: Voter, replied_at: Iterable[str], own_addresses: set[str])
 
 def _routes(urls: Iterable[str]) -> tuple[Route, ...]:
     found = []
-    for address in sorted(_resolve(_hosts(urls))):
+    for address in sorted(_addresses(urls)):
         with suppress(OSError):  # there is no route
             found.append(Route(address, topology.next_hop(address)))
     return tuple(found)
 
 
-def _hosts(urls: Iterable[str]) -> set[str]:
-    return {urlsplit(url).hostname or "" for url in urls}
-
-
-def _resolve(hosts: Iterable[str]) -> set[str]:
-    """Return all IP addresses of those names and addresses that can be resolved."""
+def _addresses(urls: Iterable[str]) -> set[str]:
+    """Return the IP addresses in these URLs, in their canonical form. Host names are omitted."""
     found: set[str] = set()
-    for host in hosts:
-        with suppress(OSError, UnicodeError):
-            found.update(str(each[4][0]) for each in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
+    for url in urls:
+        with suppress(HostNameError):
+            found.add(str(normalized_address(ip_host(urlsplit(url).hostname or ""))))
     return found

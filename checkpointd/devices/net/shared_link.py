@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from checkpointd.devices.net.topology import OVS, Interface, read_interfaces, resolve, route_to
+from checkpointd.devices.net.topology import OVS, Interface, read_interfaces, route_to
 from checkpointd.util.problem import Problem, ProblemCode
 
 
 def check(peer: str) -> Problem | None:
-    """Check whether guests can send on the link from this host to `peer`, an address or host name. A link that cannot
-    be determined is a problem too.
+    """Check whether guests can send on the link from this host to the IP address `peer`. A link that cannot be
+    determined is a problem too.
     """
     try:
-        return sharing(read_interfaces(), route_to(resolve(peer)))
+        return sharing(read_interfaces(), route_to(peer.partition("%")[0]))
     except OSError as error:
         return _problem(
             "link-unknown", f"The link to {peer} could not be determined ({error.strerror}), so guests may share it."

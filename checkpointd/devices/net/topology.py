@@ -94,12 +94,6 @@ def _assigned() -> Iterator[tuple[int, int, IPv4Interface | IPv6Interface]]:
             yield index, scope, ip_interface(f"{address}/{prefix}")
 
 
-def resolve(host: str) -> str:
-    """Return the IP address of a host name or address. May block. Raises OSError."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return str(socket.getaddrinfo(host, None, family)[0][4][0]).partition("%")[0]
-
-
 def route_to(address: str) -> int:
     """Return the index of the interface that leads to an IP address. Raises OSError, also if there is no route."""
     return _number(_route(address), _RTA_OIF)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -107,12 +107,12 @@ class UplinkCheck:
         interfaces: Mapping[int, Interface],
         *,
         route: int = 0,
-        replication: Callable[[], Iterable[str]] = tuple,
+        replication: Iterable[str] = (),
         expected: AbstractSet[str] = frozenset(),
         probed: bool = False,
     ) -> None:
-        """`route`: the interface of the default route; 0: there is none. `replication` returns an IP address on each
-        replication link, the preferred one first; few guests need it. `probed`: an address is probed too,
+        """`route`: the interface of the default route; 0: there is none. `replication`: an IP address on each
+        replication link, the preferred one first. `probed`: an address is probed too,
         which decides if the uplink is ambiguous.
         """
         self.found: set[str] = set()
@@ -198,7 +198,7 @@ class UplinkCheck:
         names = {each.removeprefix("subnet ") for each in self._expected if each.startswith("subnet ")}
         addressed = {at: each for at, each in self._interfaces.items() if each.addresses and each.kind != "dummy"}
         names |= {each.name for at, each in addressed.items() if uplinks(self._interfaces, at)}
-        for address in map(ip_address, self._replication()):
+        for address in map(ip_address, self._replication):
             link = {each.name for each in addressed.values() if any(address in own.network for own in each.addresses)}
             names = names - link or names
         return sorted(names)

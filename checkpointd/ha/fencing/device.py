@@ -97,6 +97,7 @@ class DeviceFence(HostFence):
         deadline, problem = Deadline.after(CHECK_TIMEOUT, lambda: self._closed), None
         try:
             for agent in (agent for device in self._devices for agent in _agents(device)):
+                agent.require_address()
                 agent.validate(deadline)
                 if not agent.is_on(deadline):
                     problem = Problem(

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from checkpointd.util.fence_device import normalized_address
 from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.util.program import Outcome, run_program
 
@@ -109,6 +110,12 @@ class FenceAgent:
                     f"line {option.line} is not an option of {self._name}{similar}",
                     f"Correct it. `{self._name} -o metadata` lists the options.",
                 )
+
+    def require_address(self) -> None:
+        """Check that the device is not given by a host name. The name server may run on the host that is fenced."""
+        for option in self._options:
+            if option.name in ("ip", "ipaddr") and not normalized_address(option.value.strip('"[]')):
+                raise self._misconfigured(f"line {option.line} needs a name server", "Use the device's IP address.")
 
     def power_off(self, deadline: Deadline) -> None:
         """Request the power-off. Success is no proof: some devices reply before they switch."""

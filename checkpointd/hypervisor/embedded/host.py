@@ -21,6 +21,7 @@ from typing import Any
 from uuid import UUID
 
 from checkpointd.daemon import paths
+from checkpointd.daemon.options import HostNameError, ip_host
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.embedded import inputlog, protocol
@@ -53,11 +54,11 @@ def bind(address: str, timeout: float = 0.0) -> socket.socket:
     deadline = time.monotonic() + timeout
     try:
         family, kind, protocol_, _, target = socket.getaddrinfo(
-            host.strip("[]"), int(port), type=socket.SOCK_DGRAM, flags=socket.AI_PASSIVE
+            ip_host(host.strip("[]")), int(port), type=socket.SOCK_DGRAM, flags=socket.AI_PASSIVE
         )[0]
         if not 0 <= int(port) <= 65535:  # getaddrinfo takes it modulo 65536
             raise ValueError(f"there is no port {port}")
-    except (ValueError, OSError) as error:
+    except (ValueError, OSError, HostNameError) as error:
         raise HypervisorError(
             f"The guest's address {address!r} is not HOST:PORT: {error}. Correct --listen."
         ) from error

@@ -65,7 +65,7 @@ def test_certificate_fault_is_named(secure: EtcdCluster, tmp_path: Path, fault: 
         shutil.copy(foreign / name, bundle)
     if fault == "missing client":
         (bundle / "client.crt").unlink()
-    url = secure.urls[0].replace("127.0.0.1", "localhost") if fault == "wrong name" else secure.urls[0]
+    url = secure.urls[0].replace("127.0.0.1", "[::ffff:127.0.0.1]") if fault == "wrong name" else secure.urls[0]
     with EtcdClient([url], bundle, timeout=TIMEOUT) as client:
         problem = problem_of(client)
     assert problem
@@ -109,12 +109,12 @@ def test_missing_library_names_its_package(monkeypatch: pytest.MonkeyPatch, pref
 
 
 def test_parse_endpoints_normalizes_urls() -> None:
-    urls = etcd.parse_endpoints("https://Alpha, https://[2001:db8::1]:7/,http://[::1],https://alpha:2379")
-    assert urls == ("https://alpha:2379", "https://[2001:db8::1]:7", "http://[::1]:2379")
+    urls = etcd.parse_endpoints("https://Localhost, https://[2001:db8::1]:7/,http://[::1],https://127.0.0.1:2379")
+    assert urls == ("https://127.0.0.1:2379", "https://[2001:db8::1]:7", "http://[::1]:2379")
 
 
 @pytest.mark.parametrize(
-    "text", ["", "https://", "https://a:x", "https://[", "https://a/v3", "http://localhost.example"]
+    "text", ["", "https://", "https://a:x", "https://[", "https://a/v3", "http://192.0.2.1", "https://alpha"]
 )
 def test_parse_endpoints_with_invalid_url_raises_usage_error(text: str) -> None:
     with pytest.raises(UsageError):

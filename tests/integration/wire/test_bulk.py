@@ -158,18 +158,6 @@ def test_lost_connection_raises_only_with_frames_in_flight(rig: Rig) -> None:
     finish(rig, link, 1, epoch=3)
 
 
-def test_bulk_link_uses_address_of_control_link(rig: Rig) -> None:
-    """A DNS lookup that hangs would block all sending."""
-    control = rig.link()
-    control.hello(HELLO)
-    until(lambda: rig.delivered, "welcome")
-    assert control.peer_address == "127.0.0.1"
-    elsewhere = replace(rig.endpoint, host="nowhere.invalid")
-    link = BlockingLink(rig.peers, elsewhere, rig.primary_keys.own(), lambda: control.peer_address)
-    rig.stack.callback(link.close)
-    assert link.link.connect(LIMIT_S), link.link.problem
-
-
 def test_frames_in_flight_are_abandoned_only_on_an_unstable_link(rig: Rig) -> None:
     endpoint, _, proxy = rig.proxied()
     address, stable = endpoint.host, True

@@ -58,8 +58,8 @@ def test_directories_in_any_table_apply_to_every_command(file: Path, line: str, 
 
 def test_default_file_gives_role_options_unless_another_is_named(file: Path) -> None:
     assert options_of("check --domid 4").secondary.host == "127.0.0.1"
-    file.write_text('[primary]\nsecondary = "beta"\nstate-dir = "/srv/state"\nunsafe-untested-xen = true\n')
-    assert options_of("check --domid 4").secondary.host == "beta"
+    file.write_text('[primary]\nsecondary = "192.0.2.2"\nstate-dir = "/srv/state"\nunsafe-untested-xen = true\n')
+    assert options_of("check --domid 4").secondary.host == "192.0.2.2"
     assert options_of("save --domid 4 image").unsafe_untested_xen
     other = options_of("check --domid 4 --config /dev/null")
     assert (other.secondary.host, other.state_dir) == ("127.0.0.1", paths.default_state_dir())

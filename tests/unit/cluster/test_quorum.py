@@ -128,4 +128,4 @@ def test_missing_evidence_is_no_spare_quorum() -> None:
     assert "b has no current list" in str(spare_quorum_problem(known, HostMembers("b", {})))
     assert "a has no current list" in str(spare_quorum_problem(known, HostMembers("b", ELSEWHERE | {"2": member})))
     unresolved = HostMembers("b", {"1": replace(member, local=None)})
-    assert "b cannot resolve: etcd0" in str(spare_quorum_problem(known, unresolved))
+    assert "no IP address to their peers: etcd0" in str(spare_quorum_problem(known, unresolved))

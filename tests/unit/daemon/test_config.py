@@ -286,9 +286,9 @@ def test_switch_flag_can_override_environment_with_no() -> None:
 @pytest.mark.parametrize(
     ("text", "endpoint"),
     [
-        ("standby.lan", SecondaryAddress("standby.lan", 10946, 10947)),
+        ("localhost", SecondaryAddress("127.0.0.1", 10946, 10947)),
         ("::1,10.0.0.2,[::2]:1:2", SecondaryAddress("::1", 1, 2, ("10.0.0.2", "::2"))),
-        ("h:1:2", SecondaryAddress("h", 1, 2)),
+        ("192.0.2.1:1:2", SecondaryAddress("192.0.2.1", 1, 2)),
         ("[fe80::1]", SecondaryAddress("fe80::1", 10946, 10947)),
         ("[::1]:3:65535", SecondaryAddress("::1", 3, 65535)),
         ("fd77::2", SecondaryAddress("fd77::2", 10946, 10947)),
@@ -303,7 +303,10 @@ def test_secondary_address_round_trips(text: str, endpoint: SecondaryAddress) ->
 
 @pytest.mark.parametrize(
     "text",
-    ["", ":", "h:1", "h:1:2:3", "h:0:1", "h:1:65536", "fd77::2:10946:10947", "[::1", "h:1:x", "h h", "h:\u0661:2"],
+    [
+        *("", ":", "fd77::2:10946:10947", "[::1", "h h"),
+        *(f"192.0.2.1:{ports}" for ports in ("1", "1:2:3", "0:1", "1:65536", "1:x", "\u0661:2")),
+    ],
 )
 def test_invalid_secondary_address_is_rejected(text: str) -> None:
     assert len(errors_of("--domid", "1", "--secondary", text)) == 1
@@ -321,7 +324,7 @@ def test_listen_address_accepts_brackets(text: str) -> None:
 
 def test_metrics_addresses() -> None:
     assert primary("--domid", "1", "--metrics", "[::]:0").metrics == ListenAddress("::", 0)
-    assert errors_of("--domid", "1", "--metrics", "h") == ["--metrics: 'h' is not HOST:PORT"]
+    assert errors_of("--domid", "1", "--metrics", "h") == ["--metrics: 'h' is not IP:PORT"]
     with pytest.raises(UsageError, match="'auto' is not a port"):
         secondary("--metrics", "h:auto")
 
@@ -356,7 +359,7 @@ def test_default_ports_do_not_overlap() -> None:
     assert config.PRIMARY_METRICS_BASE + config.LAST_DOMID <= options.PORT_LIMIT
 
 
-@pytest.mark.parametrize("text", ["beta,10.0.0.2", "::1,0::1", "10.0.0.2,", "0.0.0.0,10.0.0.2", "::1,::2,::3,::4,::5"])
+@pytest.mark.parametrize("text", ["::1,0::1", "10.0.0.2,", "0.0.0.0,10.0.0.2", "::1,::2,::3,::4,::5"])
 def test_several_addresses_must_be_distinct_ip_addresses(text: str) -> None:
     with pytest.raises(UsageError, match="--listen"):
         secondary("--listen", text)

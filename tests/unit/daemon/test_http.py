@@ -246,9 +246,6 @@ def test_unavailable_address_error_has_a_hint(server: HealthServer, daemon: Daem
     port = int(server.url.rsplit(":", 1)[1])
     with pytest.raises(ListenError, match=f"--metrics 127.0.0.1:{port}: .*--no-metrics"):
         daemon.serve(port=port)
-    for host in ("no such host.invalid", "a..b"):
-        with pytest.raises(ListenError, match="Cannot listen on"):
-            daemon.serve(host)
     assert ListenError.exit_code != UsageError.exit_code, "systemd restarts an agent whose port was taken"
 
 
@@ -278,7 +275,7 @@ def test_flood_of_connections_is_blocked_and_released(server: HealthServer, monk
     monkeypatch.setattr(rate_limit, "time", clock)
     monkeypatch.setattr(rate_limit, "UNKNOWN_RATE", 2)
     for _ in range(3):
-        socket.create_connection(("127.0.0.1", server._server.server_port), LONG, ("127.0.0.2", 0)).close()
+        socket.create_connection(("127.0.0.1", server._server.server_address[1]), LONG, ("127.0.0.2", 0)).close()
     until(lambda: server._server._filter.is_active, "the block")
     assert get(server, "/livez")[0] == 200
     clock.monotonic = lambda: 2 * rate_limit.BLOCK_MAX

@@ -129,3 +129,10 @@ def test_storage_fence_agent_is_refused(tmp_path: Path) -> None:
     """Agents such as fence_scsi leave the guest running and on the network."""
     storage = fence(tmp_path, "grep -q action=off || exit 2", actions=POWER_ACTIONS.replace("reboot", "on"))
     assert "not an agent for a power switch" in storage.fence(TIMEOUT).detail
+
+
+@pytest.mark.parametrize(("address", "is_refused"), [("bmc.example", True), ("192.0.2.9", False), ("fd77::9", False)])
+def test_check_refuses_a_device_with_a_host_name(tmp_path: Path, address: str, is_refused: bool) -> None:
+    metadata = f'<parameter name="ip" />{POWER_ACTIONS}'
+    problem = fence(tmp_path, "exit 0", f"ip={address}\n", metadata).check()
+    assert "needs a name server" in str(problem) if is_refused else problem is None

@@ -31,7 +31,7 @@ def test_listener_port_in_use_suggests_other_secondary() -> None:
                 listen("127.0.0.1", taken.getsockname()[1], traffic)
 
 
-@pytest.mark.parametrize("address", ["no.such.host.invalid", "192.0.2.77"])
+@pytest.mark.parametrize("address", ["fe80::1%missing", "192.0.2.77"])
 def test_listener_foreign_address_does_not_suggest_other_secondary(address: str) -> None:
     with pytest.raises(WireError, match="no such address") as caught:
         listen(address, 0)

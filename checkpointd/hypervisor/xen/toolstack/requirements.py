@@ -340,7 +340,9 @@ def _listener(service: str, host: str, port: int) -> Requirement:
     """Require that QEMU can listen on `host` (empty: all addresses) and `port` (0: any)."""
 
     def probe(_: Path) -> bool:
-        found = socket.getaddrinfo(host.strip("[]") or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        # Any other name fails, because QEMU would need a name server during the failover.
+        address = "127.0.0.1" if host == "localhost" else host.strip("[]") or None
+        found = socket.getaddrinfo(address, port, flags=socket.AI_PASSIVE | socket.AI_NUMERICHOST)
         with socket.socket(found[0][0]) as trial:
             # With this option and without listen(), the trial does not block a QEMU that starts at the same moment.
             trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

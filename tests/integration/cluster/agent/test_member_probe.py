@@ -176,21 +176,15 @@ def test_members_that_do_not_reply_cost_one_timeout_together(tmp_path: Path, mon
         ("elsewhere", "here", False),  # through a proxy on this host
         ("here", "elsewhere", True),
         ("unresolvable", None, None),
-        ("unresolvable", "elsewhere", False),
+        ("unresolvable", "elsewhere", None),  # its peers cannot reach it without a name server
         ("localhost", "here", True),
         ("127.0.0.1", "elsewhere", False),
     ],
 )
-def test_member_is_located_by_its_addresses(
-    monkeypatch: pytest.MonkeyPatch, advertised: str, replied_at: str | None, expected: bool | None
-) -> None:
-    original, names = socket.getaddrinfo, {"here": "127.0.1.1", "elsewhere": "203.0.113.77"}
-
-    def resolve(host: str, port: int, **options: int) -> Any:
-        return original(names.get(host, host), port, flags=socket.AI_NUMERICHOST, **options)
-
-    monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    urls = [f"https://{replied_at}:2379"] if replied_at else []
+def test_member_is_located_by_its_addresses(advertised: str, replied_at: str | None, expected: bool | None) -> None:
+    names = {"here": "127.0.1.1", "elsewhere": "203.0.113.77"}
+    advertised = names.get(advertised, advertised)
+    urls = [f"https://{names[replied_at]}:2379"] if replied_at else []
     with socket.socket() as peer_port:
         peer_port.bind(("127.0.0.1", 0))
         voter = Voter("m", [f"https://{advertised}:{peer_port.getsockname()[1]}"], ())

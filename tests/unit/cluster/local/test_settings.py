@@ -52,10 +52,9 @@ def test_settings_omit_commands() -> None:
         {"fallbacks": ("192.0.2.2", "192.0.2.3")},
         {"address": "192.0.2.2", "fallbacks": ("192.0.2.1",)},
         {"address": "2001:db8::1"},
-        {"address": "beta.example", "fallbacks": ()},
         {"control_port": 7003, "bulk_port": 7002},
     ],
-    ids=["link removed", "link added", "links reordered", "IPv6", "DNS name", "ports exchanged"],
+    ids=["link removed", "link added", "links reordered", "IPv6", "ports exchanged"],
 )
 def test_changed_entry_of_a_standby_outdates_both_daemons(tmp_path: Path, change: dict[str, Any]) -> None:
     old = Host(
