@@ -27,6 +27,8 @@ _NOT_LISTED: Final = (
     *("guest", "domid", "uuid", "namespace", "hypervisor", "secondary"),
     *("run-dir", "state-dir", "config", "metrics", "no-metrics"),
 )
+# Reads all sources of options, as options.load() does with these overrides.
+_Load = Callable[[Mapping[str, str]], PrimaryOptions]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,14 +67,14 @@ def check_heartbeat(heartbeat_ns: int, secondary_timeout_ns: int) -> None:
 class Reloader:
     """Keeps the options of one process, across its engines. Thread-safe."""
 
-    def __init__(self, load: Callable[[Mapping[str, str]], PrimaryOptions], overrides: Mapping[str, str]) -> None:
-        """`load` reads all sources of options, as options.load() does with these overrides. Raises UsageError."""
+    def __init__(self, load: _Load, overrides: Mapping[str, str], first: PrimaryOptions | None = None) -> None:
+        """`first`: the options until a reload; by default from `load`. Raises UsageError."""
         self._load = load
         self._lock = threading.Lock()
         self._engine: Reconfigurable | None = None
         self._colo_obstacle: str | None = None  # why the guest cannot run in COLO mode
         self._inherited: tuple[OwnershipStore, str] | None = None  # its record, if that has COLO mode from the peer
-        self.current = _configuration(load(overrides), OptionsStatus(overrides=overrides))
+        self.current = _configuration(first or load(overrides), OptionsStatus(overrides=overrides))
 
     def set_guest(self, records: OwnershipStore, uuid: str, colo_obstacle: str | None) -> None:
         """Choose the mode, once the guest is found and locked. Without --mode, it keeps the one that it had on its

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
 
 from checkpointd.daemon import registry
-from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import requests
 from checkpointd.hypervisor.factory import blocked_outputs

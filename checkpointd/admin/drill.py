@@ -17,10 +17,10 @@ from typing import Final
 
 from checkpointd.admin import daemons
 from checkpointd.daemon import paths
-from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Reply, Request
 from checkpointd.daemon.drill import DrillPhase, DrillProgress, DrillResult, DrillSettings
+from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.waiting import Output

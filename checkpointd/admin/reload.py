@@ -12,8 +12,8 @@ from typing import Final
 from checkpointd.admin import daemons
 from checkpointd.admin.daemons import DaemonStatus
 from checkpointd.daemon import registry
-from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.status import OptionsStatus, PrimaryStatus
 from checkpointd.ha import requests
 from checkpointd.ha.store import has_primary

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from checkpointd.daemon.config import tolerant_timeout_factor
+from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.util.errors import StateError
 from checkpointd.util.threads import JobThread
 

@@ -21,7 +21,7 @@ from checkpointd.admin import daemons
 from checkpointd.admin.daemons import BlockedGuest, DaemonStatus
 from checkpointd.cluster.machine.capacity import Shortage
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, lag_ns, on_host
-from checkpointd.daemon import runbook
+from checkpointd.daemon import host_config, runbook
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, SecondaryState
@@ -33,7 +33,7 @@ from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util import selector
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind, DomainState
-from checkpointd.util.errors import HypervisorError, StateError, problem_of
+from checkpointd.util.errors import HypervisorError, StateError, UsageError, problem_of
 from checkpointd.util.problem import Problem, ProblemCode
 
 SCHEMA: Final = 6  # of `status --json`; increases when a field is removed or changes its meaning
@@ -81,6 +81,7 @@ class LocalFacts:
     records: Sequence[Ownership] = ()  # one for each guest and namespace
     unreadable: Mapping[str, Problem] = field(default_factory=dict)  # why a guest's record is not among them, by UUID
     without_primary: Collection[str] = ()  # the UUIDs of a pair's guests that may run here, and have no primary
+    config_problems: Sequence[Problem] = ()  # why a configuration file is invalid
 
     @classmethod
     def read(cls, name: str, run_dir: Path, state_dir: Path) -> LocalFacts:
@@ -101,7 +102,25 @@ class LocalFacts:
                 if unserved := owned - {daemon.id for daemon in running}:
                     without_primary |= _with_domain(unserved, store.namespace, run_dir)
         blocked = daemons.blocked_guests(run_dir, running)
-        return cls(name, time.time(), running, blocked, records, unreadable=unreadable, without_primary=without_primary)
+        return cls(
+            name,
+            time.time(),
+            running,
+            blocked,
+            records,
+            unreadable=unreadable,
+            without_primary=without_primary,
+            config_problems=[*_config_problems(running)],
+        )
+
+
+def _config_problems(running: Sequence[DaemonStatus]) -> Iterator[Problem]:
+    """Check the default configuration file, and any other with which a daemon runs."""
+    for file in (None, *map(Path, sorted({each.settings.get("config", "") for each in running} - {""}))):
+        try:
+            host_config.read_valid(file)
+        except UsageError as error:
+            yield host_config.problem_of(error, file)
 
 
 def _with_domain(uuids: set[str], namespace: str | None, run_dir: Path) -> set[str]:
@@ -128,6 +147,8 @@ def status_of(
     problems = tuple(_problems(local, cluster))
     link_problems = tuple(dict.fromkeys(_link_problems(hosts, guests)))
     warnings = tuple(_expiring(cluster.certificates, local.now)) if cluster else ()
+    invalid = [on_host(local.name, each) for each in local.config_problems]  # also without an agent
+    warnings += tuple(dict.fromkeys([*invalid, *(cluster.config_problems if cluster else ())]))
     warnings += tuple(each.problem for each in shortages if any(guest.uuid in each.guests for guest in guests))
     warnings += tuple(dict.fromkeys(guest.zone_problem for guest in guests if guest.zone_problem))
     warnings += (*_failed_drills(guests), *_device_model_warnings(guests))

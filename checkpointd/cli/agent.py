@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 
+from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import options
 from checkpointd.daemon.config import AgentOptions
@@ -29,7 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    parsed = options.load(AgentOptions, args)
+    parsed = arguments.initial_options(AgentOptions, args)
     # Imported late, because --help does not need prometheus_client.
     from checkpointd.cluster.agent.main import run_agent
 

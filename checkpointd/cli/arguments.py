@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
+from collections.abc import Mapping
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
+from typing import TypeVar
 from uuid import UUID
 
 from checkpointd.cli.stdio import print_error, printable
-from checkpointd.daemon import paths
-from checkpointd.util.errors import UsageError
+from checkpointd.cluster.membership import directory_of
+from checkpointd.daemon import host_config, options, paths
+from checkpointd.daemon.config import AgentOptions, PrimaryOptions, SecondaryOptions
+from checkpointd.util.errors import StateError, UsageError
 
-# These commands fall back to the default directories if the configuration file is invalid, because they only report or
-# resume a suspended guest. Any other command could act on the records of the wrong directory.
+# These commands fall back to the default directories if neither the configuration file nor a valid copy gives them,
+# because they only report or resume a suspended guest. Any other could act on the records of the wrong directory.
 _TOLERANT = ("status", "history", "diagnose", "recover")
+_Role = TypeVar("_Role", PrimaryOptions, SecondaryOptions, AgentOptions)
 
 
 def other_options(parser: argparse.ArgumentParser) -> argparse._ArgumentGroup:
@@ -106,18 +112,18 @@ def add_untested_xen(parser: argparse.ArgumentParser) -> None:
 
 
 def apply_configuration(args: argparse.Namespace) -> None:
-    """Fill in the unset options above from the configuration file and the defaults. Raises UsageError if the file is
-    invalid, except for the commands in _TOLERANT, which print a warning.
+    """Fill in the unset options above from the configuration file and the defaults. Raises UsageError like
+    host_config.configured(), except for the commands in _TOLERANT, which print a warning.
     """
     file = getattr(args, "config", None)
     unset = [name for name, value in vars(args).items() if value is None]
     try:
         if "run_dir" in unset:
-            args.run_dir = paths.run_dir(file)
+            args.run_dir = host_config.run_dir(file)
         if "state_dir" in unset:
-            args.state_dir = paths.state_dir(file)
+            args.state_dir = host_config.state_dir(file)
         if getattr(args, "unsafe_untested_xen", None) is False:
-            args.unsafe_untested_xen = True in paths.configured("unsafe-untested-xen", file).values()
+            args.unsafe_untested_xen = True in host_config.configured("unsafe-untested-xen", file).values()
     except UsageError as error:
         if args.command not in _TOLERANT:
             raise
@@ -125,3 +131,28 @@ def apply_configuration(args: argparse.Namespace) -> None:
         for name, default in (("run_dir", paths.default_run_dir), ("state_dir", paths.default_state_dir)):
             if name in unset and getattr(args, name) is None:
                 setattr(args, name, default())
+
+
+def current_options(role: type[_Role], args: argparse.Namespace, overrides: Mapping[str, str] | None = None) -> _Role:
+    """Return a daemon's options with the file as it is now. In a pair, keep a copy of the file. Raises UsageError."""
+    file = options.file_of(args)
+    text = host_config.read_valid(file) if file else ""
+    parsed = options.load(role, args, os.environ, overrides, text)
+    try:
+        if not os.path.exists(directory_of(parsed.state_dir)):
+            host_config.store(file, text, parsed.state_dir)
+    except StateError as error:
+        print_error(str(error))
+    return parsed
+
+
+def initial_options(role: type[_Role], args: argparse.Namespace, overrides: Mapping[str, str] | None = None) -> _Role:
+    """Like current_options(), but use the last valid copy of an invalid file, unless an operator is at the terminal."""
+    try:
+        return current_options(role, args, overrides)
+    except UsageError as error:
+        if os.isatty(0):
+            raise
+        parsed = host_config.load(role, args, os.environ, overrides)
+        print_error(str(host_config.problem_of(error, options.file_of(args))))
+        return parsed

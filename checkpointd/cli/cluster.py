@@ -20,8 +20,9 @@ from checkpointd.cluster.local import services
 from checkpointd.cluster.local.services import AGENT_UNIT
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
-from checkpointd.daemon import paths, registry
-from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
+from checkpointd.daemon import host_config, paths, registry
+from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
+from checkpointd.daemon.host_config import timeout_factor
 from checkpointd.daemon.options import HostNameError, address_hint
 from checkpointd.daemon.units import parse_duration
 from checkpointd.ha.schema import Desired
@@ -351,8 +352,8 @@ def _join(args: argparse.Namespace) -> int:
 
 def _agent_is_current(state_dir: Path) -> bool:
     """Return whether the agent has started after the last change of the membership, which it reads only once."""
-    agent, membership = registry.agent(paths.run_dir()), Membership.require(state_dir)
-    return agent is not None and membership.is_loaded(paths.run_dir())
+    agent, membership = registry.agent(host_config.run_dir()), Membership.require(state_dir)
+    return agent is not None and membership.is_loaded(host_config.run_dir())
 
 
 def _report_rebuild(args: argparse.Namespace, plan: rebuild.Plan | None) -> int:
@@ -383,7 +384,7 @@ def _report_rebuild(args: argparse.Namespace, plan: rebuild.Plan | None) -> int:
 
 def _has_unit(state_dir: Path) -> bool:
     """Return whether systemd runs the agent of this state directory."""
-    own_directory = paths.STATE_VARIABLE in environ or state_dir.absolute() != paths.state_dir()
+    own_directory = paths.STATE_VARIABLE in environ or state_dir.absolute() != host_config.state_dir()
     return _SYSTEMD.is_dir() and geteuid() == 0 and not own_directory
 
 

@@ -13,9 +13,9 @@ from typing import Final, TextIO
 from checkpointd.admin import daemons
 from checkpointd.cli.result import Result
 from checkpointd.daemon import registry
-from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
+from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.ha import requests
 from checkpointd.hypervisor.factory import choose_backend, choose_hypervisor

@@ -6,7 +6,7 @@ import argparse
 
 from checkpointd.cli import cluster_commands
 from checkpointd.cli.declaration import Kind, declare
-from checkpointd.daemon import paths, systemd
+from checkpointd.daemon import host_config, systemd
 
 DESCRIPTION = """\
 Empty a host for maintenance. Each of its guests switches over to its standby, with its connections intact. A third host
@@ -41,7 +41,7 @@ def run(args: argparse.Namespace) -> int:
         return 0  # systemd also runs ExecStop when only the agent is restarted
     with cluster_commands.maintenance(args) as maintenance:
         if args.shutdown and systemd.is_powering_off():
-            maintenance.drain_for_poweroff(paths.run_dir())
+            maintenance.drain_for_poweroff(host_config.run_dir())
         elif args.shutdown:
             maintenance.drain_for_shutdown()
         else:

@@ -9,8 +9,8 @@ from typing import Final
 from checkpointd.admin import drill
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, Role, declare
-from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.drill import DrillOutcome, DrillSettings
+from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.units import MINUTE, parse_duration, parse_size
 from checkpointd.util import codec
 from checkpointd.util.errors import DrillAbortedError, DrillFailedError, UsageError

@@ -17,7 +17,7 @@ from checkpointd.admin import daemons
 from checkpointd.cli.declaration import Role
 from checkpointd.cli.result import Result
 from checkpointd.cluster.membership import Membership
-from checkpointd.daemon import options, paths
+from checkpointd.daemon import host_config, options
 from checkpointd.daemon.states import SecondaryState
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import requests
@@ -41,11 +41,11 @@ def forward(args: argparse.Namespace, words: Sequence[str]) -> int | None:
     if not guest or selector.as_domid(guest) is not None or args.unknown:  # a domain ID is one of this host
         return None
     config = Path(args.config) if getattr(args, "config", None) else None
-    peers = _peers(Path(args.run_dir or paths.run_dir(config)), guest)
+    peers = _peers(Path(args.run_dir or host_config.run_dir(config)), guest)
     if role in peers:
         return None
     words = tuple(_without_host_options(words))
-    if membership := Membership.load(Path(args.state_dir or paths.state_dir(config))):
+    if membership := Membership.load(Path(args.state_dir or host_config.state_dir(config))):
         from checkpointd.admin.cluster.client import ClusterClient  # late, because only a member needs the etcd client
 
         with ClusterClient(membership, saves_copy=False) as client:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import os
-from functools import partial
 
+from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.progress import progress_bar
 from checkpointd.daemon import options
@@ -34,7 +33,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    reloader = Reloader(partial(options.load, PrimaryOptions, args, os.environ), options.initial_overrides())
+    overrides = options.initial_overrides()
+    first = arguments.initial_options(PrimaryOptions, args, overrides)
+    reloader = Reloader(lambda given: arguments.current_options(PrimaryOptions, args, given), overrides, first)
     from checkpointd.primary import main  # imported late, so that invalid options are reported quickly
 
     with progress_bar("initial sync") as update:

@@ -9,7 +9,7 @@ from typing import Final
 
 from checkpointd.cli import cluster_commands
 from checkpointd.cli.declaration import Kind, declare
-from checkpointd.daemon import options
+from checkpointd.daemon import host_config, options
 from checkpointd.daemon.config import PER_GUEST, PrimaryOptions
 
 EVERYDAY_OPTIONS: Final = ("mode", "interval", "max_overhead")
@@ -57,5 +57,5 @@ def merged_options(given: Mapping[str, str], old: Mapping[str, str]) -> dict[str
     allowed = set(map(options.name_of, PER_GUEST))  # `old` is from etcd
     merged = {name: text for name, text in {**old, **given}.items() if text and name in allowed}
     flags = {name.replace("-", "_"): text for name, text in merged.items()}
-    options.load(PrimaryOptions, argparse.Namespace(guest="any", **flags))
+    host_config.load(PrimaryOptions, argparse.Namespace(guest="any", **flags))
     return merged

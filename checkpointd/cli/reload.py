@@ -8,7 +8,7 @@ from typing import Final
 
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, Role, declare
-from checkpointd.daemon import options
+from checkpointd.daemon import host_config, options
 from checkpointd.daemon.config import PER_GUEST, RELOADABLE, PrimaryOptions
 from checkpointd.daemon.units import format_size
 from checkpointd.util.errors import CheckpointdError, UsageError
@@ -51,6 +51,7 @@ def run(args: argparse.Namespace) -> int:
     changes = _changes(args)
     if changes and args.guest is None:
         raise UsageError("Name the guest whose options are to change. Nothing was changed.")
+    host_config.read_valid()
     exit_code = 0
     primaries = reload.primaries(args.run_dir, args.guest)
     secondaries = [] if args.guest else reload.secondaries(args.run_dir)

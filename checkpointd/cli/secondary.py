@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 
+from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import options
 from checkpointd.daemon.config import SecondaryOptions
@@ -27,7 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    parsed = options.load(SecondaryOptions, args)
+    parsed = arguments.initial_options(SecondaryOptions, args)
     from checkpointd.secondary import main  # imported late, so that invalid options are reported quickly
 
-    return main.run_secondary(parsed, lambda: options.load(SecondaryOptions, args))
+    return main.run_secondary(parsed, lambda: arguments.current_options(SecondaryOptions, args))

@@ -277,6 +277,7 @@ class HostReport:
     guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID
     other_guests: tuple[str, ...] = ()  # the names of the domains that run here outside the cluster, without a primary
     edited_files: Mapping[str, Problem] = field(default_factory=dict)  # as from Hypervisor.edited_files()
+    config_problem: Problem | None = None  # why its configuration file is invalid
     peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives
     removed: tuple[HostId, ...] = ()  # as in its copy of etcd
     etcd_problem: Problem | None = None  # why its last write to etcd has failed

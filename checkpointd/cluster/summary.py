@@ -191,6 +191,7 @@ class ClusterSummary:
     guests: tuple[GuestSummary, ...]  # by name
     left: Mapping[str, int]  # the last term of each guest that has left the cluster, by UUID
     certificates: Mapping[str, int] = field(default_factory=dict)  # of all hosts, as in HostReport
+    config_problems: tuple[Problem, ...] = ()  # likewise, each with the name of its host
 
     @property
     def problems(self) -> Iterator[Problem]:
@@ -249,8 +250,15 @@ def summarize(
     left = {uuid: guest.record.term for uuid, guest in state.guests.items() if guest.spec.desired is Desired.UNMANAGED}
     # Of several dates for one member of etcd, the latest remains: some agents may not have found its renewal yet.
     certificates = dict(sorted(each for report in reports.values() for each in report.certificates.items()))
+    invalid = ((id_, report.config_problem) for id_, report in sorted(reports.items()) if report.config_problem)
     return ClusterSummary(
-        etcd=etcd, frozen=state.frozen, hosts=tuple(hosts), guests=tuple(guests), left=left, certificates=certificates
+        etcd=etcd,
+        frozen=state.frozen,
+        hosts=tuple(hosts),
+        guests=tuple(guests),
+        left=left,
+        certificates=certificates,
+        config_problems=tuple(on_host(host_name(state, id_), problem) for id_, problem in invalid),
     )
 
 

@@ -8,7 +8,6 @@ value within them is sensible.
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,7 +25,6 @@ from checkpointd.daemon.options import (
     endpoint,
     hosts,
     integer,
-    load,
     name_of,
     percentage,
     rows,
@@ -38,7 +36,6 @@ from checkpointd.daemon.options import (
     unicast_address,
     uuid_value,
 )
-from checkpointd.util.errors import UsageError
 from checkpointd.util.fence_device import FenceDevice
 
 CONTROL_PORT = 10946
@@ -478,16 +475,3 @@ PER_GUEST = (
     *("buffer_memory", "output_buffer", "mapping_budget", "compression"),
     *("audit_pages", "probe_address"),
 )
-
-
-def timeout_factor() -> int:
-    """Return this host's timeout-factor, for a command that waits for agents or etcd. Raises UsageError."""
-    return load(AgentOptions, argparse.Namespace()).timeout_factor
-
-
-def tolerant_timeout_factor() -> int:
-    """Return timeout_factor(), or 1 if the configuration file is invalid: `status` must work even then."""
-    try:
-        return timeout_factor()
-    except UsageError:
-        return 1

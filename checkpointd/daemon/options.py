@@ -236,15 +236,18 @@ def text_value(metavar: str, pattern: str, meaning: str) -> ValueType:
 
 
 def command() -> ValueType:
-    """A command line, split into a tuple as by a shell. Variables and patterns are not expanded."""
+    """A command line, split into a tuple as by a shell. Variables and patterns are not expanded.
+
+    Errors do not repeat it: it may have a password, and `status` shows them on every host.
+    """
 
     def parse(text: str) -> tuple[str, ...]:
         try:
             words = tuple(shlex.split(text))
         except ValueError as error:
-            raise BadValueError(f"{text!r} is not a command line: {error}") from None
+            raise BadValueError(f"is not a command line: {error}") from None
         if not words or "\0" in text:
-            raise BadValueError(f"{text!r} is not a command line")
+            raise BadValueError("is not a command line")
         return words
 
     return ValueType("COMMAND", parse, is_secret=True)
@@ -469,9 +472,14 @@ class OptionErrors:
         self.lines.append(f"{where}: {what}")
         self.fields.add(field)
 
+    def add_contradictions(self, options: Options) -> None:
+        for fields, why in options.contradictions():
+            if not self.fields.intersection(fields):
+                self.add(", ".join(argument_of(name) for name in fields), why)
+
     def raise_if_any(self) -> None:
         if self.lines:
-            raise UsageError("\n  ".join(["Invalid arguments or configuration:", *self.lines]))
+            raise UsageError("\n  ".join(["Invalid arguments or configuration:", *dict.fromkeys(self.lines)]))
 
 
 def load(
@@ -479,10 +487,12 @@ def load(
     args: argparse.Namespace,
     environ: Mapping[str, str] = os.environ,
     overrides: Mapping[str, str] | None = None,
+    content: str | None = None,
 ) -> OptionsT:
     """Parse the options of a role. Raises one UsageError that lists all errors, each with its source.
 
     Each of `overrides`, by option name, replaces the flag and the variable. An empty one only removes them.
+    `content` replaces that of the file.
     """
     table, errors = rows(cls), OptionErrors()
     for flag in getattr(args, "unknown", ()):
@@ -503,11 +513,27 @@ def load(
         elif text:
             flags.append(OptionValue(f"--{name}", field, text))
     _check_variables(environ, cls.names_of_all_roles(), errors)
-    file = next((given.text for given in flags if given.field == "config"), None) or paths.config_file(environ)
-    in_file, devices = _read_file(Path(file), cls, errors) if file else ([], ())
+    file = file_of(args, environ)
+    if content is None:
+        content = read_text(file, errors) if file else ""
+    options = parse(cls, file, content, [*variables, *flags], errors)
+    errors.raise_if_any()
+    return options
 
+
+def file_of(args: argparse.Namespace, environ: Mapping[str, str] = os.environ) -> Path | None:
+    """Return the configuration file of a command; None: it has none."""
+    return Path(given) if (given := getattr(args, "config", None)) else paths.config_file(environ)
+
+
+def parse(
+    cls: type[OptionsT], file: Path | None, content: str, others: Sequence[OptionValue], errors: OptionErrors
+) -> OptionsT:
+    """Return the options in a file's `content` and in `others`, without the invalid ones. Adds to `errors`."""
+    table = rows(cls)
+    in_file, devices = _parse_file(file or paths.CONFIG_FILE, content, cls, errors)
     values: dict[str, Any] = {"fence_devices": devices} if "fence_devices" in cls.__dataclass_fields__ else {}
-    for given in [*in_file, *variables, *flags]:  # later values override earlier ones
+    for given in [*in_file, *others]:  # later values override earlier ones
         row = table[given.field]
         try:
             values[given.field] = row.kind.parse(given.text)
@@ -517,16 +543,14 @@ def load(
             hint = f". {address_hint(given.where, given.text)}" if has_name else ""
             errors.add(given.where, f"{error}{hint}", given.field)
     options = cls(**values)
-    check_consistent(options, errors)
+    errors.add_contradictions(options)
     return options
 
 
-def check_consistent(options: Options, errors: OptionErrors | None = None) -> None:
-    """Raise one UsageError for the contradictions between these options, and for any earlier `errors`."""
-    errors = errors or OptionErrors()
-    for fields, why in options.contradictions():
-        if not errors.fields.intersection(fields):
-            errors.add(", ".join(argument_of(name) for name in fields), why)
+def check_consistent(options: Options) -> None:
+    """Raise one UsageError for the contradictions between these options."""
+    errors = OptionErrors()
+    errors.add_contradictions(options)
     errors.raise_if_any()
 
 
@@ -551,19 +575,23 @@ def _check_variables(environ: Mapping[str, str], options: set[str], errors: Opti
             errors.add(variable, "no such option" + suggestion(variable, known))
 
 
-def _read_file(
-    path: Path, cls: type[Options], errors: OptionErrors
+def read_text(path: Path, errors: OptionErrors) -> str:
+    """Return the content of a configuration file. After a failure it is empty, and `errors` has the cause."""
+    try:
+        return path.read_text(encoding="utf-8")
+    except OSError as error:
+        errors.add(str(path), f"cannot be read: {error.strerror}")
+    except UnicodeDecodeError:
+        errors.add(str(path), "is not valid UTF-8")
+    return ""
+
+
+def _parse_file(
+    path: Path, text: str, cls: type[Options], errors: OptionErrors
 ) -> tuple[list[OptionValue], tuple[FenceDevice, ...]]:
     """Return the values of a role's table in a TOML file with the host's directories, and the fence devices."""
     try:
-        text = path.read_text(encoding="utf-8")
         document = tomllib.loads(text)
-    except OSError as error:
-        errors.add(str(path), f"cannot be read: {error.strerror}")
-        return [], ()
-    except UnicodeDecodeError:
-        errors.add(str(path), "is not valid UTF-8")
-        return [], ()
     except tomllib.TOMLDecodeError as error:
         line = re.search(r"at line (\d+)", str(error))
         errors.add(f"{path}:{line[1]}" if line else str(path), str(error))
@@ -582,7 +610,8 @@ def _read_file(
             continue
         kind = table[field].kind
         if type(value) is not kind.toml:  # not isinstance: a bool is an int to Python
-            errors.add(where, f"{key} must be {_TOML_NAMES[kind.toml]}, not {value!r}", field)
+            shown = "" if kind.is_secret else f", not {value!r}"
+            errors.add(where, f"{key} must be {_TOML_NAMES[kind.toml]}{shown}", field)
         else:
             given.append(OptionValue(f"{where}: {key}", field, str(value)))
     for key in paths.HOST_KEYS:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import stat
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -47,21 +46,6 @@ def values_of(document: Mapping[str, Any], key: str) -> dict[str, Any]:
     return {name: table[key] for name, table in document.items() if isinstance(table, dict) and key in table}
 
 
-def configured(key: str, file: Path | None = None) -> dict[str, Any]:
-    """Read values_of() `key` from `file`, by default from config_file(). Raises UsageError if it cannot be parsed."""
-    file = file or config_file()
-    if file is None:
-        return {}
-    try:
-        return values_of(tomllib.loads(file.read_text(encoding="utf-8")), key)
-    except OSError as error:
-        raise UsageError(
-            f"Cannot read {file}: {error.strerror}. Check the path and permissions of this configuration file."
-        ) from error
-    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise UsageError(f"{file} is not valid TOML: {error}. Correct the file.") from error
-
-
 def host_directory(key: str, values: Mapping[str, Any]) -> Path | None:
     """Return the directory that the `values` of `key` specify, or None. Raises UsageError if a value is not a path or
     the tables disagree.
@@ -73,25 +57,6 @@ def host_directory(key: str, values: Mapping[str, Any]) -> Path | None:
         tables = " and ".join(f"[{name}]" for name in values)
         raise UsageError(f"{key} differs between {tables} in the configuration file. Set it only once per host.")
     return next(iter(found), None)
-
-
-def _directory(variable: str, key: str, file: Path | None) -> Path | None:
-    given = os.environ.get(variable)
-    return Path(given).absolute() if given else host_directory(key, configured(key, file))
-
-
-def state_dir(file: Path | None = None) -> Path:
-    """Return the directory of keys and records: $CHECKPOINTD_STATE_DIR, or state-dir of the configuration `file` (by
-    default config_file()), or default_state_dir(). Raises UsageError if the file is invalid.
-    """
-    return _directory(STATE_VARIABLE, "state-dir", file) or default_state_dir()
-
-
-def run_dir(file: Path | None = None) -> Path:
-    """Return the directory of sockets and of the list of daemons: $CHECKPOINTD_RUN_DIR, or run-dir of the configuration
-    `file` (by default config_file()), or default_run_dir(). Raises UsageError if the file is invalid.
-    """
-    return _directory(RUN_VARIABLE, "run-dir", file) or default_run_dir()
 
 
 def default_state_dir() -> Path:

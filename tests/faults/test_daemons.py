@@ -140,6 +140,21 @@ def test_secondary_reloads_its_sync_rate(site: Site, tmp_path: Path) -> None:
     until(lambda: "--sync-rate: unlimited" in secondary.tail(), "the reload")
 
 
+def test_daemons_restart_and_the_guest_reboots_with_an_invalid_file(site: Site, tmp_path: Path) -> None:
+    (file := tmp_path / "checkpointd.toml").write_text('[primary]\ncompression = "off"')
+    site.rig.environment["CHECKPOINTD_CONFIG"] = str(file)
+    daemons = site.protect()
+    file.write_text('[primary]\ncompression = "al')
+    assert [each.stop() for each in daemons] == [0, 0]
+    primary, _ = site.protect()
+    since = primary.catch_up()
+    site.send("operator 1 reboot")
+    primary.state("protected", since=since)
+    assert status_of(site.rig, primary)["options"]["in_effect"]["compression"] == "off"
+    status = json.loads(site.checkpointd("status", "--json").stdout)
+    assert (status["health"], [each["code"] for each in status["warnings"]]) == ("degraded", ["config-invalid"])
+
+
 def test_reload_by_command_and_signal_keeps_the_session_and_survives_a_reboot(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "primary.toml"
     file.write_text("")

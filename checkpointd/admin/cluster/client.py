@@ -19,8 +19,8 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, host_name, owner_replaced, summarize
-from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, SecondaryStatus
 from checkpointd.ha import requests
 from checkpointd.ha.schema import ClusterState, Desired, Host

@@ -23,7 +23,7 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, HostReport, ReplicaState
 from checkpointd.cluster.store import ClusterStore, read_copy
 from checkpointd.cluster.summary import host_name, newest_record
-from checkpointd.daemon import options
+from checkpointd.daemon import host_config
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.states import GuestState
@@ -54,7 +54,7 @@ def ensure_record(membership: Membership, run_dir: Path, name: str) -> None:
         info, record = guest.spec.info, guest.record
         if guest.spec.desired is Desired.UNMANAGED or name not in (uuid, info.name):
             continue
-        own = options.load(SecondaryOptions, argparse.Namespace())
+        own = host_config.load(SecondaryOptions, argparse.Namespace())
         hypervisor = choose_hypervisor(own.hypervisor, run_dir, membership.name, UnsafeOptions.of_host(own))
         records = hypervisor.records(membership.state_dir)
         if records.path(uuid).exists():

@@ -33,6 +33,7 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport, MemberReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
+from checkpointd.daemon import host_config
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
 from checkpointd.ha import requests
@@ -49,6 +50,7 @@ from checkpointd.util.errors import (
     HypervisorError,
     KeyFileError,
     StateError,
+    UsageError,
     WireError,
     problem_of,
 )
@@ -71,6 +73,7 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL: Final = 2.0  # s; bounds the delay after a lost wake-up
 IDLE_POLL_RATE: Final = 1.5  # polls per second of all peers together; each takes about 1 ms of CPU time
 IDLE_POLL_INTERVAL_MAX: Final = 10.0  # s; reached with 16 hosts
+CONFIG_INTERVAL: Final = 2.0  # s between two checks of the configuration file; longer than it takes to write one
 FILES_INTERVAL: Final = 10.0  # s between two reads of the guests' configuration files, which an operator edits
 ETCD_RETRY: Final = 0.25  # s between reads without quorum; a failover may be waiting for the end of an election
 PEER_TIMEOUT: Final = 2.0  # s until a peer counts as down; it replies within milliseconds
@@ -161,6 +164,8 @@ class Agent(Closing):
         self._errors: dict[str, str] = {}  # see _log_once()
         self._expiries: Mapping[str, int] = {}  # see HostReport.certificates
         self._edited: Mapping[str, Problem] = {}  # see HostReport.edited_files
+        self._config_problem: Problem | None = None  # see HostReport.config_problem
+        self._config_text: str | None = None  # the last valid one; only for _check_config()
         self._denied: Mapping[str, Problem] = {}  # by UUID: why the allow-lists would refuse its next boot here
         self._trusted: object = None  # the hosts and the removals that the key directory reflects
 
@@ -169,6 +174,7 @@ class Agent(Closing):
         self._prober = Poller("members", self._probe_members, self._fail)
         self._certificates = Poller("certificates", self._check_certificates, self._fail)
         self._files = Poller("files", self._check_files, self._fail)
+        self._config = Poller("config", partial(self._check_config, options), self._fail)
         self._observer = Poller("observer", self._observe, self._fail)
         self._secondary = JobThread("secondary")
         keys = self._keys.own()
@@ -193,6 +199,7 @@ class Agent(Closing):
         """Stop polling and serving. Running actions are not waited for, because each may be interrupted."""
         for poller in (self._etcd, self._lease, self._prober, self._certificates, self._files, self._observer):
             poller.stop()
+        self._config.stop()
         for peer in self._peers.values():
             peer.close()
         self._stack.close()
@@ -277,6 +284,7 @@ class Agent(Closing):
         self._observer.start()
         self._certificates.start()
         self._files.start()
+        self._config.start()
         poll = select.poll()
         poll.register(wakeups, select.POLLIN)
         poll.register(self._signal.fd, select.POLLIN)
@@ -395,6 +403,7 @@ class Agent(Closing):
             guests=guests,
             certificates=self._expiries,
             edited_files=self._edited,
+            config_problem=self._config_problem,
             peers=tuple(sorted(self._reports)),
             removed=self._cache.state.removed,
             etcd_problem=self._etcd_problem,
@@ -661,6 +670,28 @@ class Agent(Closing):
         edited = hypervisor.edited_files(lifecycle.to_boot(each.spec) for each in guests)
         self._post(self._on_files_checked, edited, denied)
         return FILES_INTERVAL
+
+    def _check_config(self, options: AgentOptions) -> float:
+        """Validate the configuration file and keep a copy, in its poller's thread."""
+        specs = (each.spec for each in self._cache.state.guests.values() if each.spec.desired is not Desired.UNMANAGED)
+        problem = None
+        try:
+            text = host_config.read_valid(options.config, {spec.name: spec.options for spec in specs})
+            previous, self._config_text = self._config_text, text
+            if previous in (None, text):  # a file that is being written may be valid, and incomplete
+                host_config.store(options.config, text, options.state_dir)
+            self._log_once("config", None)
+        except UsageError as error:
+            problem = host_config.problem_of(error, options.config)
+            self._log_once("config", str(problem))
+        except StateError as error:
+            self._log_once("config", str(error))
+        if problem != self._config_problem:
+            self._post(self._on_config_checked, problem)
+        return CONFIG_INTERVAL
+
+    def _on_config_checked(self, problem: Problem | None) -> None:
+        self._config_problem = problem
 
     def _on_files_checked(self, edited: Mapping[str, Problem], denied: Mapping[str, Problem]) -> None:
         self._edited, self._denied = edited, denied

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from checkpointd.cluster.local import volumes
-from checkpointd.daemon import options
+from checkpointd.daemon import host_config
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.requests import PairState
@@ -35,7 +35,7 @@ def require_protectable(info: DomainInfo, environment: Mapping[str, str]) -> Non
     guest. Raises UsageError if its configuration is invalid.
     """
     flags = argparse.Namespace(uuid=info.uuid, unsafe_disk="no", unsafe_output="no")  # a cluster allows neither
-    facts, _ = gather_local(options.load(PrimaryOptions, flags, environment))
+    facts, _ = gather_local(host_config.load(PrimaryOptions, flags, environment))
     refusals = [each for each in run_checks(facts) if each.verdict is Verdict.REFUSED]
     if refusals:
         reasons = "".join(f"\n  {each.name}: {each.message} {each.hint}".rstrip() for each in refusals)

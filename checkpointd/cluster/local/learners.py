@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.cluster.reports import LearnerReport, LearnerState
-from checkpointd.daemon import options
+from checkpointd.daemon import host_config
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.status import LearnerStatus
 from checkpointd.ha.ownership import Ownership
@@ -54,7 +54,7 @@ class StoppedGuestSenders:
     def _sync_rate(self, uuid: str) -> int | None:
         """Return the last valid --sync-rate of the configuration file. There is no primary that could reload it."""
         with suppress(UsageError):
-            self._rate = options.load(PrimaryOptions, argparse.Namespace(uuid=uuid), self._environment).sync_rate
+            self._rate = host_config.load(PrimaryOptions, argparse.Namespace(uuid=uuid), self._environment).sync_rate
         return self._rate
 
 

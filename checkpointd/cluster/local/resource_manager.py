@@ -36,7 +36,7 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.daemon import options, paths, poweroff, registry
+from checkpointd.daemon import host_config, options, paths, poweroff, registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PER_GUEST, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.control import send_command
@@ -193,7 +193,7 @@ class LocalHost:
             **({"config": str(config)} if config else {}),
         }
         self._config, self._factor, self._clock = config, timeout_factor, clock
-        if "secondary" in paths.configured("peer-timeout", config) or any(
+        if "secondary" in host_config.configured("peer-timeout", config) or any(
             os.environ.get(name) for name in variables({"peer-timeout": ""})
         ):
             self._secondary_defaults = {}
@@ -506,7 +506,8 @@ class LocalHost:
 
     def _secondary_configuration(self) -> SecondaryOptions:
         """Return the options with which the secondary starts. Raises UsageError."""
-        return options.load(SecondaryOptions, argparse.Namespace(), os.environ | variables(self._secondary_options()))
+        environment = os.environ | variables(self._secondary_options())
+        return host_config.load(SecondaryOptions, argparse.Namespace(), environment)
 
     def _daemon(self, service: Service) -> DaemonEntry | None:
         """Return the registration of a daemon, also of one that the agent has not started."""

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from uuid import uuid4
 
-from checkpointd.daemon import paths
+from checkpointd.daemon import host_config
 from checkpointd.devices.block.geometry import REGION_BYTES
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
@@ -130,7 +130,7 @@ def _require_alone(domain_dir: DomainDir, uuid: str) -> None:
 def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
     """Check the start gate, as Xen's hotplug scripts do, and create the guest's disk if it is missing."""
     namespace = Path(guest.namespace)
-    records = OwnershipStore(Path(guest.state_dir) if guest.state_dir else paths.state_dir(), namespace.name)
+    records = OwnershipStore(Path(guest.state_dir) if guest.state_dir else host_config.state_dir(), namespace.name)
     run_dir = namespace.parents[1]  # see namespace_directory()
     if guest.rebooting:
         start_gate.wait(

@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from checkpointd.daemon import paths
+from checkpointd.daemon import host_config, paths
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DOMID_MAX
@@ -33,7 +33,7 @@ from checkpointd.util.proc import HostIdentity, identify
 
 def namespace_directory(namespace: str, run_dir: Path | None = None) -> Path:
     """Return the directory of a namespace. The path is absolute, because socket paths go to other processes."""
-    return (run_dir or paths.run_dir()).absolute() / "embedded" / namespace
+    return (run_dir or host_config.run_dir()).absolute() / "embedded" / namespace
 
 
 @codec.serializable

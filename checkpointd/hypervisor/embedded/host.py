@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from checkpointd.daemon import paths
+from checkpointd.daemon import host_config
 from checkpointd.daemon.options import HostNameError, ip_host
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.base import DomainInfo, EndReason
@@ -118,7 +118,7 @@ class GuestHost:
             with os.fdopen(input_log, "ab", closefd=False) as file:
                 file.write(start + build.inputs)
             if disk:
-                state_dir = Path(build.state_dir) if build.state_dir else paths.state_dir()
+                state_dir = Path(build.state_dir) if build.state_dir else host_config.state_dir()
                 self._volume = EmbeddedVolume(domain_dir.directory.parent, build.info.uuid, disk, state_dir)
             failpoints.point("host.before-bind")
             udp = bind(str(config["address"]), bind_timeout)

@@ -58,7 +58,8 @@ needs a restart of the daemon.
 Every command reads `/etc/checkpointd.toml` if it exists. `--config` or `CHECKPOINTD_CONFIG` selects
 another file, or none with `/dev/null`. `check` uses the table `[primary]`, and has flags for the
 options that affect its result. `state-dir` and `run-dir` apply to the entire host: a value in any
-table is used by all daemons and commands, and by the hotplug scripts.
+table is used by all daemons and commands, and by the hotplug scripts. While the file is
+[invalid](../guide/operations.md#an-invalid-file), its last valid copy is used.
 
 Each `[[fence]]` table describes one [fence device](../guide/pair.md#2-set-up-fencing) for both
 daemons: `host` is the peer's IP address, `agent` a fence agent, and `options` its options file or a

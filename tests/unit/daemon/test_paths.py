@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.daemon import paths
+from checkpointd.daemon import host_config, paths
 from checkpointd.util.errors import StateError
 
 
@@ -32,8 +32,8 @@ def test_default_directories_depend_on_user_and_environment(
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(os, "geteuid", lambda: uid)
-    assert paths.state_dir() == Path(state)
-    assert paths.run_dir() == Path(run)
+    assert host_config.state_dir() == Path(state)
+    assert host_config.run_dir() == Path(run)
 
 
 def test_private_creates_parents_with_mode_700(tmp_path: Path) -> None:

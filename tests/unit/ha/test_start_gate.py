@@ -16,6 +16,7 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.cli.main import main
+from checkpointd.daemon import host_config
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.start_rules import RefusalCode
@@ -249,6 +250,14 @@ def test_hook_secondary_without_disks_fails_with_the_reason(host: OwnedHost) -> 
     status, error = hotplug(host)
     assert status == "error"
     assert "checkpointd failover web --force" in error
+
+
+def test_hook_runs_checkpointd_if_only_the_last_valid_file_sets_the_state_directory(
+    host: OwnedHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CHECKPOINTD_STATE_DIR", str(host.state_dir))
+    host_config.store(Path("/etc/checkpointd.toml"), '[primary]\nstate-dir = "/srv"', host.state_dir)
+    assert hotplug(host, program="echo refused; exit 1") == ("error", "refused")
 
 
 def test_hook_second_domain_of_a_guest_without_a_record_is_refused(host: OwnedHost) -> None:

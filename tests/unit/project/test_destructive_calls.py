@@ -87,6 +87,7 @@ REVIEWED = {
         "daemon.event_hook": "open rename unlink",
         "daemon.failure": "write_bytes",
         "daemon.history": "O_WRONLY rename",
+        "daemon.host_config": "put",
         "daemon.registry": "rename unlink write_bytes",
         "daemon.stop_markers": "unlink",
         "devices.block.capture.nbd_server": "O_RDWR replace write_bytes write_bytes" + 7 * " unlink",

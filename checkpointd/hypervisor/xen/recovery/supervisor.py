@@ -33,7 +33,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, assert_never
 
-from checkpointd.daemon import logs, paths
+from checkpointd.daemon import host_config, logs
 from checkpointd.devices.block.capture.nbd_monitor import NbdMonitor
 from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.nbd_device import NbdDevices
@@ -342,7 +342,7 @@ class EngineMonitor:
     def _pause(self, reason: str) -> m.DomainPaused | None:
         """Record the failover, and pause the domain unless it is gone: another guest may have its domid by now."""
         with contextlib.suppress(CheckpointdError):  # the guest must be paused even if this fails
-            OwnershipStore(paths.state_dir()).update(self._uuid, Ownership.superseded)
+            OwnershipStore(host_config.state_dir()).update(self._uuid, Ownership.superseded)
         if self._poll_domain().ended is EndReason.DESTROYED:
             self._perform(m.failed_over(reason))
             return m.DomainPaused()
@@ -372,7 +372,7 @@ class EngineMonitor:
         if not (self._peers and self._arbiter):
             return
         try:
-            record = OwnershipStore(paths.state_dir()).load(self._uuid)
+            record = OwnershipStore(host_config.state_dir()).load(self._uuid)
         except CheckpointdError:
             return  # `checkpointd status` reports an unreadable record
         if self._arbiter.has_ended(record):

@@ -19,7 +19,7 @@ from checkpointd.cli.main import main
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.membership import Membership
-from checkpointd.daemon import paths
+from checkpointd.daemon import host_config, paths
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha import permits
 from checkpointd.ha.ownership import Copy
@@ -177,7 +177,7 @@ def test_join_and_leave_control_unit_under_systemd(site: Site, monkeypatch: pyte
     monkeypatch.delenv(paths.STATE_VARIABLE, raising=False)
     monkeypatch.setenv(paths.RUN_VARIABLE, str(site.directory / "run"))
     monkeypatch.setattr(command, "_SYSTEMD", site.directory)
-    monkeypatch.setattr(paths, "state_dir", lambda: site.directory / "beta")
+    monkeypatch.setattr(host_config, "state_dir", lambda: site.directory / "beta")
     with monkeypatch.context() as root:
         root.setattr(command, "geteuid", lambda: 0)
         site.join("alpha")
@@ -185,13 +185,15 @@ def test_join_and_leave_control_unit_under_systemd(site: Site, monkeypatch: pyte
         assert "checkpointd.service is running" in site.join("beta")[1]
         socket_path = site.directory / "agent.sock"
         socket_path.touch()
-        with Registration(paths.run_dir(), "agent", "host", domid=None, http=None, control_socket=str(socket_path)):
+        with Registration(
+            host_config.run_dir(), "agent", "host", domid=None, http=None, control_socket=str(socket_path)
+        ):
             membership = Membership.require(site.directory / "beta")
-            membership.mark_loaded(paths.run_dir())
+            membership.mark_loaded(host_config.run_dir())
             os.utime(membership.path, (0, 0))  # changed after a step of the clock
             site.run("beta", "join", "--etcd", site.server.endpoints)
             os.utime(membership.path, (2**32, 2**32))  # stored in a boot whose clock was ahead
-            membership.mark_loaded(paths.run_dir())
+            membership.mark_loaded(host_config.run_dir())
             site.run("beta", "join", "--etcd", site.server.endpoints)
         site.run("beta", "leave")
     calls = (site.directory / "calls").read_text().replace(" checkpointd.service", "").splitlines()
