@@ -39,7 +39,8 @@ def lookups(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return NAMES[host]
 
     def address_info(host: str, *arguments: Any, flags: int = 0, **options: Any) -> Any:
-        return getaddrinfo(host if flags & socket.AI_NUMERICHOST else by_name(host), *arguments, flags=flags, **options)
+        options["flags"] = flags
+        return getaddrinfo(host if flags & socket.AI_NUMERICHOST else by_name(host), *arguments, **options)
 
     monkeypatch.setattr(socket, "gethostbyname", by_name)
     monkeypatch.setattr(socket, "getaddrinfo", address_info)

@@ -121,7 +121,7 @@ def test_join_again_keeps_the_zones_unless_they_are_given(site: Site) -> None:
         (["--certificates", "/nonexistent"], "Cannot read /nonexistent/ca.crt"),
         (["--certificates", "{foreign}"], "not trusted"),
         (["--etcd", "http://192.0.2.1:2379"], "not encrypted"),
-        (["--etcd", "alpha:2379"], "https://HOST:2379"),
+        (["--etcd", "alpha:2379"], "https://IP:2379"),
         (["--etcd", "https://127.0.0.1:1"], "unreachable"),
     ],
 )

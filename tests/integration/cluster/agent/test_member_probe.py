@@ -182,12 +182,12 @@ def test_members_that_do_not_reply_cost_one_timeout_together(tmp_path: Path, mon
     ],
 )
 def test_member_is_located_by_its_addresses(advertised: str, replied_at: str | None, expected: bool | None) -> None:
-    names = {"here": "127.0.1.1", "elsewhere": "203.0.113.77"}
+    names = {"here": "203.0.113.1", "elsewhere": "203.0.113.77"}
     advertised = names.get(advertised, advertised)
     urls = [f"https://{names[replied_at]}:2379"] if replied_at else []
     with socket.socket() as peer_port:
         peer_port.bind(("127.0.0.1", 0))
         voter = Voter("m", [f"https://{advertised}:{peer_port.getsockname()[1]}"], ())
-        assert member_probe._runs_here(voter, urls, set()) is expected
+        assert member_probe._runs_here(voter, urls, {names["here"]}) is expected
         peer_port.listen()  # as a member behind NAT does
-        assert member_probe._runs_here(voter, urls, set()) is (replied_at == "here" or expected)
+        assert member_probe._runs_here(voter, urls, {names["here"]}) is (replied_at == "here" or expected)
