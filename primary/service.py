@@ -152,7 +152,7 @@ class PrimaryService:
         info, disks = domain.info, domain.disks
         self._attachments = attachments
         self._network_monitor = ClientNetworkMonitor(options.run_dir, clock)
-        self._state_probe = state_directory_probe(record.store, clock, full=Condition.UNKNOWN)
+        self._state_probe = state_directory_probe(record.store, options.run_dir, {}, clock, full=Condition.UNKNOWN)
         self._storage = StorageMonitor(disks, volumes, clock) if disks else None
         self._fitness = FitnessMonitor(
             storage=self._storage.evidence if self._storage else lambda: OK,

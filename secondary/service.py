@@ -162,7 +162,13 @@ class SecondaryService:
             clock=clock,
         )
         self._events = EventQueue[ServiceEvent](self._server, self._on_event)
-        self._state_probe = state_directory_probe(hypervisor.records(options.state_dir), clock, full=Condition.FAILED)
+        self._state_probe = state_directory_probe(
+            hypervisor.records(options.state_dir),
+            options.run_dir,
+            hypervisor.start_directories,
+            clock,
+            full=Condition.FAILED,
+        )
         host = Host(
             options=options,
             timeouts=PeerTimeouts(options.peer_timeout, STUCK_NS, tick_ns, options.fence_timeout),

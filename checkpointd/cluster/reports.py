@@ -283,7 +283,7 @@ class HostReport:
     etcd_problem: Problem | None = None  # why its last write to etcd has failed
     etcd_members: Mapping[str, MemberReport] = field(default_factory=dict)  # by ID; empty without a recent probe
     addresses: tuple[str, ...] = ()  # all IP addresses of this host at that probe
-    state_problem: Problem | None = None  # why its secondary cannot write to the state directory
+    state_problem: Problem | None = None  # why its secondary cannot write to a directory that a takeover needs
     secondary_problem: Problem | None = None  # `secondary_ready` has been false for longer than a restart takes
 
     @property

@@ -476,7 +476,7 @@ class SecondaryStatus:
     retained_bytes: Mapping[str, int] = field(default_factory=dict)
     dropped: Mapping[str, int] = field(default_factory=dict)  # messages of unknown sessions, by kind
     stopping: bool = False
-    state_problem: Problem | None = None  # why the state directory cannot be written
+    state_problem: Problem | None = None  # why a directory that a takeover needs cannot be written
 
 
 def unsafe_settings(flags: Iterable[str]) -> tuple[Problem, ...]:

@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.util import codec
-from checkpointd.util.atomic import put
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import Fault
-from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
@@ -56,8 +55,7 @@ class HandoverFile:
 
     def store(self, handover: StoredHandover) -> None:
         try:
-            make_private_directory(self._path.parent)
-            put(self._path.parent, self._path.name, codec.dumps(handover))
+            put_volatile(self._path, codec.dumps(handover))
         except OSError as error:
             raise self._error(error) from error
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import failpoints
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import StateError
-from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
@@ -68,8 +68,7 @@ def update(records: OwnershipStore, run_dir: Path, uuid: str, change: Callable[[
             if not _may_have_permit(new):
                 path.unlink(missing_ok=True)
             elif new.is_past(old.arbiter, old.term) and not is_permitted(records, run_dir, old):
-                make_private_directory(path.parent)
-                path.write_text(f"{new.term}\n", encoding="ascii")
+                put_volatile(path, b"%d\n" % new.term)
         except OSError as error:
             raise StateError(
                 f"Cannot write {path}: {error.strerror}. The guest's ownership is unchanged. Free space there."

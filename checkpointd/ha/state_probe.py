@@ -1,6 +1,6 @@
-"""Tests that this host could store an ownership record now, and maintains the space that is reserved for that.
+"""Tests each directory to which a change of the owner writes, and maintains the space that is reserved for that.
 
-A protected guest needs no record for hours. Without this test, only the recovery from another fault would find one.
+A protected guest needs no new file for hours. Without this test, only the recovery from another fault would find one.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -24,23 +24,33 @@ from checkpointd.util.problem import Problem
 INTERVAL: Final = 2.0  # s; each test costs one flush of the disk
 SPARES_PER_GUEST: Final = 16  # the loss of a standby and the change to the next take about half as many writes
 MIN_SPARES: Final = 4  # with fewer, an owner might not be able to unblock its guest's output
+RUN_BYTES: Final = 64 << 10  # for each guest; a takeover writes up to six files of one page to the run directory
+INODES: Final = 16  # for each guest, in each directory; twice the files, sockets and locks that a start creates in one
 _BLOCK: Final = b"\xff" * 4096  # too large to be stored in the inode
 _PROCESS_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # no evidence about the directory
 
 
-def state_directory_probe(records: OwnershipStore, clock: Callable[[], int], *, full: Condition) -> Probe:
-    """Return a probe that is not started yet. `full`: see StateDirectoryTest."""
-    hung = _failed(records.state_dir, "does not complete a write")
-    return Probe("state-directory", StateDirectoryTest(records, full), clock, interval=INTERVAL, hung=hung)
+def state_directory_probe(
+    records: OwnershipStore, run_dir: Path, others: Mapping[Path, int], clock: Callable[[], int], *, full: Condition
+) -> Probe:
+    """Return a probe that is not started yet. For the arguments, see StateDirectoryTest."""
+    hint = f"Check its file system, and those of {', '.join(map(str, (run_dir, *others)))}, with `dmesg`."
+    hung = _failed(records.state_dir, "does not complete a write", hint)
+    test = StateDirectoryTest(records, run_dir, others, full)
+    return Probe("state-directory", test, clock, interval=INTERVAL, hung=hung)
 
 
 class StateDirectoryTest:
-    """Each call creates, writes and syncs a file beside the records. It blocks while their file system does."""
+    """Each call creates, writes and syncs a file beside the records, and then tests the other directories. It blocks
+    while one of their file systems does.
+    """
 
-    def __init__(self, records: OwnershipStore, full: Condition) -> None:
-        """`full`: the condition while only reserved space is left. That suffices to keep running a guest, but not to
-        receive one.
+    def __init__(self, records: OwnershipStore, run_dir: Path, others: Mapping[Path, int], full: Condition) -> None:
+        """`others`: see Hypervisor.start_directories. `full`: the condition while only reserved space is left for
+        records, or another directory is unusable. That suffices to keep running a guest, but not to receive one.
         """
+        self._run_dir = run_dir
+        self._others = {run_dir: RUN_BYTES, **others}
         self._records = records
         self._root = records.state_dir
         self._full = full
@@ -52,14 +62,14 @@ class StateDirectoryTest:
             if self._is_replaced():
                 hint = "Mount the original file system again, or restart checkpointd's daemons on that host."
                 return _failed(self._root, "was unmounted or replaced", hint)
-            self._write()
+            guests = self._write()
         except OSError as error:
             if error.errno in _PROCESS_ERRORS:
                 raise
             if error.errno in reserve.FULL:
                 return self._when_full()
             return _failed(self._directory, f"cannot be written ({error.strerror})")
-        return OK
+        return Evidence.worst([self._test_other(path, size, guests) for path, size in self._others.items()])
 
     def _is_replaced(self) -> bool:
         if self._identity is None:
@@ -69,15 +79,43 @@ class StateDirectoryTest:
         self._identity = self._identity or identity
         return identity != self._identity
 
-    def _write(self) -> None:
+    def _write(self) -> int:
+        """Test the directory of the records, and return the number of guests for which space is kept."""
         if self._records.directory.exists():
             self._directory = self._records.directory
-        guests = sum(name.endswith(".json") for name in os.listdir(self._directory))
-        reserve.refill(self._root, SPARES_PER_GUEST * max(2, guests))
+        guests = max(2, sum(name.endswith(".json") for name in os.listdir(self._directory)))
+        reserve.refill(self._root, SPARES_PER_GUEST * guests)
         with tempfile.TemporaryFile(dir=self._directory) as file:
             file.write(_BLOCK)
             file.flush()
             os.fsync(file.fileno())
+        return guests
+
+    def _test_other(self, directory: Path, size: int, guests: int) -> Evidence:
+        """Test that all guests could be taken over at once, each with `size` bytes of files in `directory`."""
+        try:
+            found = os.statvfs(directory)
+            blocks = found.f_bavail if os.geteuid() else found.f_bfree
+            if found.f_blocks and blocks * found.f_frsize < size * guests:
+                return self._unusable(directory, f"has less than {size * guests >> 10} KiB of free space")
+            if found.f_files and found.f_favail < INODES * guests:  # some file systems have no limit, and report 0
+                return self._unusable(directory, f"has fewer than {INODES * guests} free inodes")
+            with tempfile.TemporaryFile(dir=directory) as file:
+                file.write(_BLOCK[:size])
+            if directory == self._run_dir:
+                reserve.refill(directory, SPARES_PER_GUEST * guests)
+        except FileNotFoundError:
+            pass  # this host does not use it, or creates it with the first replica
+        except OSError as error:
+            if error.errno in _PROCESS_ERRORS:
+                raise
+            return self._unusable(directory, f"cannot be written ({error.strerror})")
+        return OK
+
+    def _unusable(self, directory: Path, cause: str) -> Evidence:
+        message = f"The directory {directory} {cause}, so a failover or a switchover may fail."
+        hint = f"Free some space there, or make it writable. See `df {directory}`, `df -i {directory}` and `dmesg`."
+        return Evidence(self._full, Problem("directory-unusable", message, hint))
 
     def _when_full(self) -> Evidence:
         usable = len(reserve.spares(self._root)) >= MIN_SPARES

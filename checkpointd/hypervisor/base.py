@@ -422,6 +422,11 @@ class Hypervisor(Protocol):
         """Whether volumes() creates a missing volume. Otherwise the administrator creates and assigns each one."""
         ...
 
+    @property
+    def start_directories(self) -> Mapping[Path, int]:
+        """The directories in which the start of a guest creates files, each with the bytes that one start needs."""
+        ...
+
     def records(self, state_dir: Path) -> OwnershipStore:
         """Return the ownership records of this host."""
         ...

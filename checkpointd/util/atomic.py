@@ -47,6 +47,15 @@ def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, fil
     fsync_directory(directory, files)
 
 
+def put_volatile(path: Path, data: bytes) -> None:
+    """Like put(), for a file below the run directory. Missing directories are created, if necessary in the reserved
+    space, but not synced.
+    """
+    if not path.parent.is_dir():
+        reserve.make_directory(path.parent)
+    put(path.parent, path.name, data)
+
+
 def _write(path: str, data: bytes | Callable[[int], bytes], files: FileSystem, *, truncate: bool) -> None:
     """Write and sync a file. Without `truncate`, its blocks are overwritten, and only the rest is freed."""
     fd = files.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if truncate else 0), 0o600)

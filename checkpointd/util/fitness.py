@@ -82,7 +82,7 @@ class Fitness:
     """One host with respect to one guest. It can be neither `ok` nor have a `failure`: then evidence is missing."""
 
     storage: Evidence = UNKNOWN  # the guest's volumes
-    state_directory: Evidence = UNKNOWN  # the directories with its ownership record and journal
+    state_directory: Evidence = UNKNOWN  # that directory, and the others to which a change of the owner writes
     client_network: Evidence = UNKNOWN  # the path between the guest and its clients
     device_model: Evidence = OK  # the guest's QEMU on the owner. A standby starts a new one
 

@@ -151,6 +151,7 @@ ProblemCode: TypeAlias = (
         "storage", "storage-slow", "volume-io-error", "volume-full", "volume-read-only",
     ], "Storage has stalled or failed"]
     | Annotated[Literal["state-directory-full", "state-directory-failed"], "State directory has failed"]
+    | Annotated[Literal["directory-unusable"], "Directory is full or read-only"]
     | Annotated[Literal[
         "uplink-down", "uplink-ambiguous", "vif-detached", "probe-address-unreachable",
     ], "Client network has failed"]

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from checkpointd.util.fs import open_fd
+from checkpointd.util.fs import make_private_directory, open_fd
 
 DIRECTORY: Final = "reserved-space"
 SPARE_BYTES: Final = 16 << 10  # a record has a few KiB
@@ -41,11 +41,27 @@ def refill(root: Path, count: int) -> None:
             (directory / "new").rename(directory / name)
 
 
+def make_directory(directory: Path) -> None:
+    """Like make_private_directory(), but delete spare files while there is no space for it. Raises OSError."""
+    for spare in _spares_for(directory):
+        try:
+            return make_private_directory(directory)
+        except OSError as error:
+            if error.errno not in FULL:
+                raise
+            spare.unlink(missing_ok=True)
+    return make_private_directory(directory)
+
+
+def _spares_for(path: Path) -> list[Path]:
+    return next(filter(None, map(spares, path.absolute().parents)), [])
+
+
 def supply(path: Path) -> Iterator[Path]:
     """Move one spare file after another to `path`, and yield its old name. Each move frees the space of the previous
     file, for content that is larger than one of them.
     """
-    for spare in next(filter(None, map(spares, path.absolute().parents)), ()):
+    for spare in _spares_for(path):
         try:
             if spare.stat().st_nlink > 1:  # overwriting it would change a backup
                 continue

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.hardening import MCL_CURRENT, MCL_FUTURE, MCL_ONFAULT
@@ -35,14 +36,11 @@ def start_detached(
     command: Sequence[str], log_file: Path, variables: Mapping[str, str], exited: Callable[[], object] = lambda: None
 ) -> subprocess.Popen[bytes]:
     """Start a process that outlives this one, with its output appended to `log_file`, and with `variables` added to its
-    environment. A thread reaps it, and then calls `exited`. Raises OSError.
+    environment. The output is discarded if the log cannot be opened. A thread reaps the process, and then calls
+    `exited`. Raises OSError.
     """
-    make_private_directory(log_file.parent)
-    with suppress(FileNotFoundError):
-        if log_file.stat().st_size > LOG_ROTATE:
-            log_file.rename(f"{log_file}.old")
     inherited = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
-    with log_file.open("ab") as output:
+    with _open_log(log_file) as output:
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -58,6 +56,18 @@ def start_detached(
 
     threading.Thread(target=reap, name="reaper", daemon=True).start()
     return process
+
+
+def _open_log(log_file: Path) -> BinaryIO:
+    try:
+        make_private_directory(log_file.parent)
+        with suppress(FileNotFoundError):
+            if log_file.stat().st_size > LOG_ROTATE:
+                log_file.rename(f"{log_file}.old")
+        return log_file.open("ab")
+    except OSError as error:  # a guest's boot or its protection may depend on the process
+        log.warning("Cannot open %s: %s. That log is discarded. Check its file system.", log_file, error.strerror)
+        return open(os.devnull, "wb")
 
 
 def last_message(log_file: Path) -> str:

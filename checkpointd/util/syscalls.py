@@ -10,11 +10,17 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+from typing import BinaryIO
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # <asm-generic/unistd.h>; the same on x86 and Arm. glibc has functions for these only from 2.36 on.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+
+
+def memory_file(name: str) -> BinaryIO:
+    """Return a temporary file that needs no file system, so that a full /tmp does not matter. Raises OSError."""
+    return open(memfd_create(name), "w+b")
 
 
 def memfd_create(name: str) -> int:

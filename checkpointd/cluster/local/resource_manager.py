@@ -59,7 +59,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, LocalG
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.switchover_client import Handover, retain_memory
 from checkpointd.util import codec, selector
-from checkpointd.util.atomic import put
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import (
@@ -404,7 +404,8 @@ class LocalHost:
     def _start(self, service: Service, settings: Mapping[str, str], overrides: Mapping[str, str]) -> None:
         """Start a daemon, and store its `settings` for _drift(). Raises DaemonError and OSError."""
         file = self._options_file(service)
-        put(paths.private(file.parent), file.name, json.dumps(settings).encode())
+        # Not with put(): retries on a full file system would use up the space that is reserved for takeovers.
+        (paths.private(file.parent) / file.name).write_bytes(json.dumps(settings).encode())
         self._services.start(service, _with_overrides(settings, overrides))
 
     def _options_file(self, service: Service) -> Path:
@@ -723,8 +724,7 @@ class LocalHost:
         return self._run_dir / "held" / uuid
 
     def _hold(self, info: DomainInfo) -> None:
-        file = self._hold_file(info.uuid)
-        put(paths.private(file.parent), file.name, identity_of(info).encode())
+        put_volatile(self._hold_file(info.uuid), identity_of(info).encode())
 
     def _handover_file(self, uuid: str) -> HandoverFile:
         return HandoverFile(self.records, self._run_dir, uuid)

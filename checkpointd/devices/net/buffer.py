@@ -23,7 +23,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -360,7 +360,8 @@ def unplug_orphaned(path: Path) -> list[str]:
     if previous is None:
         return []
     if not previous.may_unplug:
-        state.store(path, replace(previous, may_unplug=True))  # so that any process may finish the cleanup
+        with suppress(HypervisorError):  # a full run directory must not keep the output blocked
+            state.store(path, replace(previous, may_unplug=True))  # so that any process may finish the cleanup
     found = {link: name for link in previous.links.values() if (name := tc.name_of(link.index)) is not None}
     for link in found:
         with _ignore_if_gone(link.index):

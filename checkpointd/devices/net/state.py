@@ -6,14 +6,13 @@ that reads it in order to unplug the output holds the domain's lock.
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from checkpointd.util import codec
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import make_private_directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,14 +42,9 @@ def path_of(run_dir: Path, domid: int) -> Path:
 
 
 def store(path: Path, state: OutputState) -> None:
-    """Replace the file atomically. It is not synced, because a power failure also ends the domain. Raises
-    HypervisorError.
-    """
-    temporary = path.with_name(f"{path.name}.new")
+    """Replace the file atomically. Raises HypervisorError."""
     try:
-        make_private_directory(path.parent)
-        temporary.write_bytes(codec.dumps(state) + b"\n")
-        os.replace(temporary, path)
+        put_volatile(path, codec.dumps(state) + b"\n")
     except OSError as error:
         raise HypervisorError(
             f"Cannot write {path}: {error.strerror}. The file is needed to unplug the guest's output after a crash. "

@@ -207,6 +207,7 @@ class EmbeddedHypervisor:
 
     def __init__(self, namespace: str, run_dir: Path | None = None) -> None:
         self.namespace = namespace_directory(namespace, run_dir)
+        self.start_directories = {self.namespace: 64 << 10}  # a few small files, and the beginning of the input log
         self._check_lock = threading.Lock()  # protects the next two
         self._checked_at = 0.0  # start of the last check_can_restore(); monotonic, s
         self._problem: Problem | None = None  # its result

@@ -85,6 +85,7 @@ class XenHypervisor:
 
     process_fence = None  # only the operator's fence command can power off a Xen host
     creates_volumes = False
+    start_directories = requirements.START_DIRECTORIES
 
     def __init__(self, run_dir: Path, allow: UnsafeOptions) -> None:
         """Open Xen's libraries. Raises HypervisorError outside dom0, or on an unsupported release."""

@@ -1,4 +1,4 @@
-"""The probe of the state directory, and its reserved space, on a real file system."""
+"""The probe of the directories that a takeover needs, and their reserved space, on real file systems."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,14 +15,19 @@ from uuid import uuid4
 
 import pytest
 
+from checkpointd.devices.net import state as output_state
+from checkpointd.devices.net.buffer import unplug_orphaned
 from checkpointd.ha.state_probe import StateDirectoryTest
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.xen.toolstack import lifecycle
 from checkpointd.util import atomic, reserve
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import OK, Condition
+from checkpointd.util.proc import identify
 from tests.support.harness.prerequisites import failure_of, skip_if
 
 GUEST = "11111111-1111-4111-8111-111111111111"
+ABSENT = Path("/nonexistent")
 
 
 @pytest.fixture
@@ -36,7 +42,7 @@ def store(tmp_path: Path) -> Iterator[OwnershipStore]:
 
 @pytest.fixture
 def probe(store: OwnershipStore) -> StateDirectoryTest:
-    made = StateDirectoryTest(store, Condition.UNKNOWN)
+    made = StateDirectoryTest(store, ABSENT, {}, Condition.UNKNOWN)
     assert made() == OK
     return made
 
@@ -59,7 +65,7 @@ def test_full_file_system_stores_records_until_reserve_is_used_up(
     fill(store.state_dir, size)
     assert probe().condition is Condition.UNKNOWN
     assert "no free space" in str(probe().problem)
-    assert StateDirectoryTest(store, Condition.FAILED)().failed
+    assert StateDirectoryTest(store, ABSENT, {}, Condition.FAILED)().failed
     racing = OwnershipStore(store.state_dir, files=Mock(wraps=os, open=open_after_other_writer))
     for _ in reserve.spares(store.state_dir):
         assert racing.update(GUEST, lambda old: old, always=True) == store.load(GUEST)
@@ -92,8 +98,64 @@ def test_deleted_records_have_failed(store: OwnershipStore, probe: StateDirector
 
 
 def test_failed_flush_counts_but_descriptor_limit_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    test = StateDirectoryTest(OwnershipStore(tmp_path), Condition.FAILED)
+    test = StateDirectoryTest(OwnershipStore(tmp_path), ABSENT, {}, Condition.FAILED)
     monkeypatch.setattr(os, "fsync", Mock(side_effect=[OSError(errno.EIO, "I/O"), OSError(errno.EMFILE, "Too many")]))
     assert test().failed
     with pytest.raises(OSError, match="Too many"):
         test()
+
+
+@pytest.fixture
+def other(tmp_path: Path) -> Iterator[Path]:
+    (path := tmp_path / "other").mkdir()
+    skip_if(failure_of("mount", "-t", "tmpfs", "-o", "size=1M,nr_inodes=128", "other", path))
+    yield path
+    subprocess.run(("umount", path), check=True)
+
+
+@pytest.mark.parametrize(
+    ("size", "option", "cause"),
+    [
+        (4096, "size=4k", "less than 8 KiB"),
+        (0, "size=4k", None),
+        (0, "nr_inodes=20", "fewer than 32 free inodes"),
+        (0, "ro", "Read-only"),
+    ],
+)
+def test_directory_of_the_hypervisor_needs_room_for_all_guests(
+    store: OwnershipStore, other: Path, size: int, option: str, cause: str | None
+) -> None:
+    test = StateDirectoryTest(store, ABSENT, {other: size}, Condition.FAILED)
+    assert test() == OK
+    assert not list(other.iterdir())
+    (other / "log").write_bytes(b"1")
+    subprocess.run(("mount", "-o", f"remount,{option}", other), check=True)
+    assert test().failed == bool(cause)
+    assert cause is None or all(text in str(test().problem) for text in (cause, f"df {other}"))
+
+
+@pytest.mark.parametrize("size", [1 << 20, 0], ids=["blocks", "inodes"])
+def test_full_run_directory_stores_files_in_new_directories(store: OwnershipStore, other: Path, size: int) -> None:
+    test = StateDirectoryTest(store, other, {}, Condition.UNKNOWN)
+    assert test() == OK
+    for number in range(4):
+        fill(other, size)
+        assert test().condition is Condition.UNKNOWN
+        atomic.put_volatile(path := other / str(number) / "namespace" / "file", b"content")
+        assert path.read_bytes() == b"content"
+
+
+def test_full_run_directory_without_reserve_does_not_keep_output_blocked(other: Path) -> None:
+    path = output_state.path_of(other, 4)
+    output_state.store(
+        path, output_state.OutputState(engine=identify(), uuid=GUEST, name="web", domid=4, may_unplug=False)
+    )
+    fill(other, 1 << 20)
+    unplug_orphaned(path)
+    assert not path.exists()
+
+
+def test_toolstack_command_needs_no_temporary_directory(other: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(other, 1 << 20)
+    monkeypatch.setattr(tempfile, "tempdir", str(other))
+    assert lifecycle.run(("cat",), "7", unit=False) == "7"

@@ -251,10 +251,9 @@ class Machine(Rig):
 
     def set_read_only(self, path: str, *, read_only: bool) -> None:
         """Let new attempts to open a file of this host for writing fail, at most until its next boot."""
-        inside = ("nsenter", "-t", str(self._init), "-m", "-p")
-        _try(*inside, "umount", "--lazy", path)
+        _try(*self.mount_prefix, "umount", "--lazy", path)
         if read_only:
-            _try(*inside, "mount", "--bind", "-o", "ro", path, path)
+            _try(*self.mount_prefix, "mount", "--bind", "-o", "ro", path, path)
 
     def fill_disk(self, *, full: bool) -> None:
         ballast = self.state_dir / "ballast"
@@ -274,6 +273,11 @@ class Machine(Rig):
     def network_prefix(self) -> tuple[str, ...]:
         """The words that run a command in this host's network namespace."""
         return ("nsenter", "-t", str(self._init), "-n")
+
+    @property
+    def mount_prefix(self) -> tuple[str, ...]:
+        """The words that run a command with this host's mounts."""
+        return ("nsenter", "-t", str(self._init), "-m", "-p")
 
     def plug(self, kind: str, *, up: bool) -> None:
         _try("ip", "link", "set", self.interface(kind), "up" if up else "down")

@@ -95,6 +95,7 @@ class FakeHypervisor:
 
     def __init__(self, disks: Path) -> None:
         self.started: list[tuple[DomainInfo, bytes, bytes]] = []
+        self.start_directories: dict[Path, int] = {}
         self.start_error: Exception | None = None  # raised by every start
         self.crashed = False  # a guest that is no longer in `started`
         self.failed = 0  # starts that raised it

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.util import codec
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import ENGINE_ATTACHED_HINT, DomainBusyError, HypervisorError
 from checkpointd.util.fs import make_private_directory, open_fd, try_lock
@@ -75,11 +76,8 @@ def path_of(run_dir: Path, domid: int) -> Path:
 def store(run_dir: Path, state: SavedEngineState) -> None:
     """Write the state file atomically. It need not survive a power failure, because the domain does not either."""
     path = path_of(run_dir, state.domid)
-    make_private_directory(path.parent)
-    temporary = path.with_suffix(".new")
     try:
-        temporary.write_bytes(codec.dumps(state) + b"\n")
-        os.replace(temporary, path)
+        put_volatile(path, codec.dumps(state) + b"\n")
     except OSError as error:
         raise HypervisorError(_write_failed(path, error)) from error
 

@@ -30,9 +30,9 @@ from checkpointd.hypervisor.xen.restore.memory import RetainedFrames
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts, duplicate_uuid, refuse_others, unkillable
 from checkpointd.util import codec, failpoints
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, ProcessWatch, boot_id, identify, start_time
 
 log = logging.getLogger(__name__)
@@ -56,11 +56,7 @@ class IncomingFiles:
 
     def write(self, uuid: str, builder: HostIdentity | None = None, domid: int | None = None) -> None:
         """Record that this process is receiving the guest, with its xl process (`builder`) and domid once known."""
-        make_private_directory(self._directory)
-        path = self._path(uuid)
-        temporary = path.with_suffix(".new")
-        temporary.write_bytes(codec.dumps(_IncomingState(uuid, identify(), builder, domid)))
-        temporary.replace(path)
+        put_volatile(self._path(uuid), codec.dumps(_IncomingState(uuid, identify(), builder, domid)))
 
     def remove(self, uuid: str) -> None:
         self._path(uuid).unlink(missing_ok=True)

@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import subprocess
-import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, identify
 from checkpointd.util.spawn import module_command
+from checkpointd.util.syscalls import memory_file
 
 _RECREATE: Final = "checkpointd.hypervisor.xen.toolstack.recreate"
 
@@ -42,8 +42,8 @@ def create_shell(libs: Any, config: str, started: Callable[[HostIdentity], None]
 
 def _run_libxl(config: str, started: Callable[[HostIdentity], None], interrupt: threading.Event) -> int:
     with (
-        tempfile.TemporaryFile() as kernel,
-        tempfile.TemporaryFile() as output,  # not a pipe, which a process of a hotplug script could keep open
+        memory_file("stub-kernel") as kernel,
+        memory_file("output") as output,  # not a pipe, which a process of a hotplug script could keep open
     ):
         kernel.write(stub_kernel())
         kernel.flush()

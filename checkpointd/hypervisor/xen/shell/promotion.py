@@ -30,6 +30,7 @@ from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.shell.loader import end_loading
 from checkpointd.hypervisor.xen.toolstack import monitor
 from checkpointd.util import failpoints
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.proc import is_this_boot
 
@@ -81,7 +82,7 @@ class ShellHost:
                 return
             end_loading(self.libs, domid)
             failpoints.point("xl.vm-connected")
-            self._unmonitored(uuid, domid).touch()
+            put_volatile(self._unmonitored(uuid, domid), b"")
             if self.domains.has_name(name):  # another domain has taken it since the shell was created
                 name = self.reservation(uuid).name(name)
             store.write(f"/vm/{uuid}/name", name)  # the two nodes of `xl rename`

@@ -14,7 +14,6 @@ import logging
 import os
 import shutil
 import subprocess
-import tempfile
 import time
 import uuid as uuids
 from collections.abc import Callable, Sequence
@@ -29,6 +28,7 @@ from checkpointd.hypervisor.xen.toolstack import recreate, xl
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.spawn import module_command
+from checkpointd.util.syscalls import memory_file
 
 log = logging.getLogger(__name__)
 
@@ -272,7 +272,7 @@ def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIME
         unit = runs_as_unit()
     words = " ".join(command)
     # Use files, because a process that outlives the command would keep a pipe open.
-    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+    with memory_file("output") as output, memory_file("errors") as errors:
         try:
             done = subprocess.run(
                 (*AS_UNIT, *command) if unit else command,

@@ -42,6 +42,15 @@ if TYPE_CHECKING:
 RUN_TIMEOUT: Final = 20.0  # s; QEMU can be slow to load on a busy host
 OVS_TIMEOUT: Final = 5  # s; ovs-vsctl blocks if its database is not running
 STATE_SPACE: Final = 4 << 20  # bytes in /var/lib/xen; the configuration and a device model's state take 1 MiB at most
+# See Hypervisor.start_directories. With 0 bytes, only the creation of a file must succeed.
+START_DIRECTORIES: Final = {
+    Path("/var/lib/xen"): 1 << 20,  # libxl: the configuration, its lock, and a device model's state
+    Path("/var/run/xen"): 16 << 10,  # libxl: QEMU's sockets, and the list of recent domids
+    Path("/var/run/xen-hotplug"): 0,  # the locks of the hotplug scripts
+    Path("/var/lock"): 0,  # the lock of xl
+    Path("/var/log/xen"): 0,  # libxl, xl and the hotplug scripts fail if they cannot open their logs
+    Path("/var/lib/openvswitch"): 16 << 10,  # its database stores each new port
+}
 VNC_PORT: Final = 5900  # of display 0
 _IFF_UP: Final = 0x1  # <linux/if.h>
 _SCRIPT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # what scripts add to PATH
