@@ -24,7 +24,7 @@ DESTRUCTIVE = re.compile(
     r"|.*\.(extractall|unpack_archive|\w*FileHandler)"
     r"|os\.(remove|renames|replace|system)|(pathlib\.)?Path\.replace|shutil\.(move|copy\w*)"
     # The product's own functions that write to any path.
-    r"|.*\.(atomic\.(put|remove)|file_io\.replacing|open_exclusively|write_journal|recovery\.recover)"
+    r"|.*\.(atomic\.(put|put_volatile|remove)|file_io\.replacing|open_exclusively|write_journal|recovery\.recover)"
 )
 WRITING_CLASSES = {"DirectFile", "DiskStore", "UndoFile", "OverlayFile", "WriteSpillFile"}
 PROGRAMS = (
@@ -77,7 +77,7 @@ REVIEWED = {
         "admin.cluster.hosts": "put rmtree",
         "cli.stdio": "FileIO FileIO FileIO O_RDWR O_WRONLY",
         "cluster.local.purge": "unlink",
-        "cluster.local.resource_manager": "put put unlink unlink",
+        "cluster.local.resource_manager": "put_volatile unlink unlink write_bytes",
         "cluster.local.services": "rename rename unlink unlink unlink write_bytes write_text",
         "cluster.membership": "put put remove rmtree",
         "cluster.store": "open replace",
@@ -96,11 +96,11 @@ REVIEWED = {
         "devices.block.tracking.dm_era": "open",
         "devices.net.buffer": "unlink unlink",
         "devices.net.isolated_network": "write_text",
-        "devices.net.state": "replace write_bytes",
+        "devices.net.state": "put_volatile",
         "devices.net.tc": "O_RDWR write_text",
         "ha.fencing.shared_result": "open write_bytes",
-        "ha.handovers": "put unlink",
-        "ha.permits": "unlink write_text",
+        "ha.handovers": "put_volatile unlink",
+        "ha.permits": "put_volatile unlink",
         "secondary.replica.spill": "ftruncate pwrite",
         "ha.store": "O_RDWR O_RDWR O_RDWR ftruncate put pwrite unlink unlink",
         "hypervisor.embedded.boot": "truncate",
@@ -117,13 +117,11 @@ REVIEWED = {
         "hypervisor.xen.devices.hotplug": "open write_text",
         "hypervisor.xen.devices.vifs": "unlink",
         "hypervisor.xen.drill.removal": "rmtree",
-        "hypervisor.xen.recovery.engine_state": (
-            "O_RDWR O_RDWR O_TRUNC ftruncate pwrite replace unlink unlink write_bytes"
-        ),
+        "hypervisor.xen.recovery.engine_state": "O_RDWR O_RDWR O_TRUNC ftruncate put_volatile pwrite unlink unlink",
         "hypervisor.xen.recovery.unplug": "unlink",
-        "hypervisor.xen.restore.orphans": "replace unlink write_bytes",
+        "hypervisor.xen.restore.orphans": "put_volatile unlink",
         "hypervisor.xen.restore.receiver": "write_text",
-        "hypervisor.xen.shell.promotion": "unlink",
+        "hypervisor.xen.shell.promotion": "put_volatile unlink",
         "hypervisor.xen.toolstack.last_domain": "replace unlink write_bytes",
         "hypervisor.xen.toolstack.lifecycle": "unlink write_text",
         "hypervisor.xen.toolstack.monitor": "open open",
@@ -133,9 +131,10 @@ REVIEWED = {
         "secondary.replica.export": "replace replacing unlink unlink",
         "util.high_water": "O_WRONLY",
         "util.program": "open",
-        "util.reserve": "open rename rename unlink",
+        "util.reserve": "open rename rename unlink unlink",
         "util.hardening": "write_bytes",
-        "util.spawn": "open rename write_text",
+        "util.spawn": "open open rename write_text",
+        "util.syscalls": "open",
         "wire.keys": "O_WRONLY open replace unlink unlink",
     },
 }
