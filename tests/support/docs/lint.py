@@ -26,7 +26,7 @@ PATHS = [
 DIRECTORY_NAMES = {path.name for path in PATHS if path.is_dir()}
 DOCUMENTS = sorted(path for path in PATHS if path.suffix == ".md" and not path.is_symlink())
 COLUMNS = 100
-FRONT_PAGE_WORDS = 900  # as counted by `wc -w`; about four minutes of reading
+FRONT_PAGE_WORDS = 1100  # as counted by `wc -w`; about five minutes of reading
 LEAD_WORDS = 150  # before the first table of a report; it is then on the first screen
 NOT_IN_A_REPORT = {
     r"\d+(?:\.\d+)?e[+-]\d+": "exponent notation",
