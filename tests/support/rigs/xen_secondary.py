@@ -43,6 +43,7 @@ class FakeXen:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self.start_directories: dict[Path, int] = {}
 
     def restorer(self, failover_log: FailoverLog) -> XenRestorer:
         return XenRestorer(FakeDomains(self._folder), self._folder / "incoming", failover_log, limits=PATIENT)

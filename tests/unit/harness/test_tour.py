@@ -47,7 +47,7 @@ PROMISES = {
     "two copies in different rooms": "zones",
     "for mail": "zones",
     "Prometheus metrics": "monitoring",
-    "stay protected, but slow down": "throttle virtio-throttle",
+    "Busy guests** slow down": "throttle virtio-throttle",
     "check --estimate": "estimate virtio-unprotected",
     "Xen's watchdog": "guest-crash",
 }
