@@ -1,7 +1,7 @@
 """Admission control: whether replication is fast enough to protect a guest within --max-output-delay.
 
 Pure; times are nanoseconds. A throttle cannot make an epoch smaller than the guest's *burst*: what it writes while it
-serves one request. A client waits for about two such epochs. If that would take too long, the guest is not throttled.
+serves one request. A client waits for two or three such epochs. If they take too long, the guest is not throttled.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from checkpointd.primary.machine.output_delay import BACKOFF_NS, MAX_BACKOFF_NS
 if TYPE_CHECKING:
     from checkpointd.primary.machine.window import Window
 
-REQUEST_NS: Final = 5_000_000  # the run time that a request is assumed to need, such as a database's transaction
-BURST_SHARE: Final = 0.2  # of the limit, for one burst; the rest is for the second, and for the parts ahead of it
+REQUEST_NS: Final = 3_000_000  # the run time that a request is assumed to need, such as a database's transaction
+BURST_NS: Final = 4_000_000  # that, and the time to resume the guest
+BURST_SHARE: Final = 0.2  # of the limit, for one burst; at the end of a sync, a client waits for three and two parts
 PEAK_NS: Final = 15 * SECOND  # for which a sample counts, because the next may fall between two bursts of the guest
 RETRY_SPEEDUP: Final = 2  # a backoff ends early if replication becomes this much faster
 
@@ -30,7 +31,7 @@ class Admission:
         self._backoff_ns = 0
 
     def sampled(self, nbytes: int, now: int) -> None:
-        """Record what the running guest has written in REQUEST_NS."""
+        """Record what the running guest has written in BURST_NS."""
         if nbytes >= self._sampled[0] or now >= self._sampled[1]:
             self._sampled = nbytes, now + PEAK_NS
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.daemon.status import ThrottleCause, ThrottleStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.primary.machine.admission import REQUEST_NS, Admission
+from checkpointd.primary.machine.admission import BURST_NS, REQUEST_NS, Admission
 from checkpointd.primary.machine.hot_set import HotSet
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.primary.machine.window import Window
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 # one such time to thaw its tasks, and another for the page faults that follow.
 RUN_FACTOR: Final = 3
 MIN_RUN_NS: Final = 1_000_000  # a shorter time is lost in waking the vCPUs
+# The run is also at least this fraction of the suspension, until that serves a request. Otherwise a guest that rewrites
+# its working set in each run would have it sent several times for one request.
+SUSPENSION_PER_RUN: Final = 100
 SUSPEND_SAMPLES: Final = 8  # the fastest of these suspends counts; the others may have waited for a disk
 # Thawing its tasks dirties pages of a guest, which no throttle reduces. They are counted after the least run time, and
 # are at most this many bytes per ns that a suspend takes: 1,000 threads dirty 19 MiB, and suspend in 3 ms or more.
@@ -252,7 +255,7 @@ class FlowControl:
     def sampled(self, pages: int, now: int) -> None:
         """Record the pages that the guest has dirtied since the last pre-copy part."""
         self.sample_at = NEVER
-        self.admission.sampled(pages * PAGE_SIZE * REQUEST_NS // max(now - self.precopy_ns, REQUEST_NS), now)
+        self.admission.sampled(pages * PAGE_SIZE * BURST_NS // max(now - self.precopy_ns, BURST_NS), now)
 
     def write_log_full(self) -> None:
         """Treat the backlog as full until the next checkpoint, whatever parts of disk writes precede that."""
@@ -272,7 +275,7 @@ class FlowControl:
         """Record a pre-copy part. Return True if the rest is small enough for the checkpoint."""
         self.hot.reset()
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
-        self.sample_at = NEVER if self.is_suspended else self.precopy_ns + REQUEST_NS
+        self.sample_at = NEVER if self.is_suspended else self.precopy_ns + BURST_NS
         if self._memory <= self.window.nbytes:
             self._ceiling = None
             return True
@@ -367,6 +370,8 @@ class FlowControl:
         while self._suspensions[0][1] <= now - max(STATUS_NS, self._policy.max_output_delay_ns):
             self._suspensions.popleft()
         self._start_run(now)
+        served_ns = min((now - self._suspended_ns) // SUSPENSION_PER_RUN, BURST_NS)
+        self._run_until = max(self._run_until, now + served_ns)
         if share := self._policy.max_throttle:
             self._allowed_from = now + min(round((now - self._suspended_ns) * (1 - share) / share), LIMIT_RUN_NS)
         # The interval has elapsed during the suspension. If the load continues, the backlog has to end this run.

@@ -18,7 +18,7 @@ IDLE = Load(MIB // 32, 1e9)
 
 
 def client_of(load: Load, ram: int) -> Guest:
-    return Guest(load, ram, request_ns=4 * MS, think_ns=200 * MS)
+    return Guest(load, ram, request_ns=2 * MS, think_ns=200 * MS)
 
 
 def slowed(guest: Guest, link: float) -> Host:
@@ -105,9 +105,9 @@ def test_link_of_the_reported_rate_protects_the_guest() -> None:
     host, guest = too_busy()
     problem = guest.machine.shortfall
     assert problem
-    assert "needs about 19.2MiB/s" in problem.message
+    assert "needs about 15.3MiB/s" in problem.message
     assert "gets 914KiB/s" in problem.message
-    host.link = 19.2 * MIB
+    host.link = 15.4 * MIB
     host.protect(within_s=180)
     host.measure(60)
     assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
