@@ -37,14 +37,16 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
   checkpointd check web --secondary 192.0.2.2 --mode colo
   checkpointd check web --secondary 192.0.2.2 --estimate
 
---estimate measures for about five seconds how fast the guest changes its memory and disks, how long a pause takes,
-and the rate of the link. It warns if the guest writes faster than the link. That suspends the guest briefly up to 30
-times, as checkpoints would. Run it under a typical load. For a protected guest it prints the latency, bandwidth and
-slowdown that the primary measures. Either measurement warns if the guest's own suspend dominates the cost
-(docs/guide/guest-types.md).
+--estimate measures for about five seconds how fast the guest changes its memory and disks, how long a pause takes, and
+the rate of the link. It warns if the guest writes faster than the link. That suspends the guest briefly up to 30
+times, as checkpoints would. Run it under a typical load. It also samples a guest that still needs changes, and marks
+what it cannot count. For a protected guest it prints the latency, bandwidth and slowdown that the primary measures.
+Either measurement warns if the guest's own suspend dominates the cost (docs/guide/guest-types.md).
 
-In a cluster, run it on any host, and omit --secondary. It then inspects the guest's host, and queries its standby, if
-it has one. It also checks that etcd would keep its quorum after the loss of either host, or of any zone.
+In a cluster, run it on any host, and omit --secondary. For a new guest, it lists the changes that `checkpointd protect
+--restart` would make, and names the type that suits it. The possible standbys check the guest as it would be
+afterwards. For that they create its volumes, and remove them again. It also checks that etcd would keep its quorum
+after the loss of either host, or of any zone.
 
 Each line has a verdict: ok, warning (works, with a caveat), refused (does not work) or unknown (could not be checked).
 The exit code is 0 if nothing is refused: protection would start or is running, and the secondary would fail over if
@@ -72,14 +74,15 @@ def run(args: argparse.Namespace) -> int:
     membership = Membership.load(parsed.state_dir) if parsed.secondary == defaults.secondary else None
     if membership and parsed.namespace == defaults.namespace:
         parsed = replace(parsed, namespace=membership.name)
+    if membership:
+        parsed = replace(parsed, unsafe_disk=False, unsafe_output=False)  # a cluster allows neither
     facts = gather_for_standby(parsed) if membership else gather(parsed)
-    results = list(run_checks(facts))
+    results = run_checks(facts)
     standby = cost = sample = None
     if membership and facts.domain and not isinstance(facts.domain, CheckpointdError):
-        from checkpointd.admin.cluster.quorum_check import check_quorum  # only a member needs the etcd client
+        from checkpointd.admin.cluster.guest_check import check_in_cluster  # only a member needs the etcd client
 
-        found, standby = check_quorum(membership, facts.domain.info.uuid)
-        results += found
+        results, standby = check_in_cluster(membership, facts, facts.domain.info.uuid, args.result)
     if args.estimate:
         from checkpointd.primary.preflight.estimate import estimate
 

@@ -11,6 +11,8 @@ from checkpointd.cli import cluster_commands
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import host_config, options
 from checkpointd.daemon.config import PER_GUEST, PrimaryOptions
+from checkpointd.daemon.units import parse_duration
+from checkpointd.util.errors import UsageError
 
 EVERYDAY_OPTIONS: Final = ("mode", "interval", "max_overhead")
 
@@ -20,8 +22,14 @@ the progress of the first copy. From then on the agents fail the guest over, boo
 Run this on any host. Interrupting the command does not stop the copy.
 
   checkpointd protect web
+  checkpointd protect web --restart --virtio
   checkpointd protect db --standby gamma
   checkpointd protect cache --mode colo
+
+--restart first makes the changes that `checkpointd check` lists to /etc/xen/NAME.cfg on the guest's host, and keeps the
+former file as NAME.cfg.orig. If they need it, the guest is restarted once, after both hosts have accepted them. It is
+up when it has sent a packet, or without a network has written to a disk. Otherwise it is booted as it was, and no file
+is changed. The host's agent completes that even if the command is interrupted. --dry-run runs the same checks.
 
 --mode, --interval and the tuning options override [primary] in /etc/checkpointd.toml, and stay with the guest after a
 failover or a switchover. Repeat the command to change them; an empty value, such as --interval=, removes the override.
@@ -30,10 +38,23 @@ code is 1."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--standby HOST] [--mode MODE] [option ...]"
+    parser.usage = "%(prog)s GUEST [--restart [--virtio]] [option ...]"
     parser.add_argument("guest", help="the guest's name or UUID, or its domain ID on this host")
     parser.add_argument(
         "--standby", metavar="HOST", help="the preferred standby (default: in another zone, with the most free memory)"
+    )
+    parser.add_argument("--restart", action="store_true", help="make the necessary changes to a new Xen guest")
+    parser.add_argument(
+        "--virtio",
+        action="store_true",
+        help="also convert it to virtio, after checkpointd-prepare-virtio has run in it",
+    )
+    parser.add_argument(
+        "--restart-timeout",
+        type=parse_duration,
+        default="3m",
+        metavar="TIME",
+        help="the limit for its shutdown, and again for its boot (default: %(default)s)",
     )
     tuning = parser.add_argument_group("tuning")
     for name in PER_GUEST:
@@ -45,10 +66,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     given = {options.name_of(name): text for name in PER_GUEST if (text := getattr(args, name)) is not None}
+    if args.virtio and not args.restart:
+        raise UsageError("--virtio needs a restart of the guest. Add --restart.")
     with cluster_commands.operations(args) as operations:
-        operations.protect(
-            args.guest, standby=args.standby, options=partial(merged_options, given), wait=not args.no_wait
-        )
+        from checkpointd.admin.cluster.guest_commands import Restart  # late, as in operations()
+
+        restart = Restart(args.virtio, args.restart_timeout) if args.restart else None
+        merged = partial(merged_options, given)
+        operations.protect(args.guest, standby=args.standby, options=merged, wait=not args.no_wait, restart=restart)
     return 0
 
 

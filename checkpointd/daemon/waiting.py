@@ -13,6 +13,7 @@ class Output(Protocol):
     """Where a command reports to the operator."""
 
     data: dict[str, Any]  # further fields for --json
+    dry_run: bool  # plan() ends the command
     changed: bool  # the command sets this as soon as it has changed something
 
     def plan(self, change: str | None) -> None:

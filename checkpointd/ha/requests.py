@@ -18,8 +18,9 @@ from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha.containment import SourceCopy
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
+from checkpointd.util.check_result import CheckResult
 from checkpointd.util.codec import serializable
-from checkpointd.util.definition import Definition, Edit
+from checkpointd.util.definition import Conversion, Definition, Edit
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity, Uuid
 from checkpointd.util.problem import Problem
 
@@ -308,6 +309,36 @@ class PrepareStandby(Request[Problem | None]):
     owner: Host
     sparse: Mapping[str, int]  # the owner's reply to SparseDisks
     timeout = PREPARE_TIMEOUT
+
+
+@dataclass(frozen=True)
+class CheckStandby(Request[list[CheckResult]]):
+    """Like PrepareStandby, but return the result of each rule, and remove the new volumes again."""
+
+    spec: GuestSpec
+    owner: Host
+    sparse: Mapping[str, int]
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class PlanConversion(Request[Conversion]):
+    """Check a guest that runs on the host and is to join the cluster, and return what it needs. Nothing changes."""
+
+    uuid: Uuid
+    standbys: tuple[str, ...]  # the IDs of the possible ones
+    virtio: bool
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class Convert(Request[str]):
+    """See Hypervisor.convert(). The host plans again, so a caller cannot choose the content of a file."""
+
+    plan: PlanConversion
+    changes: tuple[str, ...]  # it fails unless the plan still has these
+    timeout_ns: int
+    timeout = COMMAND_TIMEOUT
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from checkpointd.daemon.waiting import Output
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.util.cpu_policy import CpuPolicy
-from checkpointd.util.definition import Definition, Edit
+from checkpointd.util.definition import Conversion, Definition, Edit
 from checkpointd.util.domain_info import ArbiterKind
 
 # Re-exported for the users of this interface.
@@ -82,6 +82,7 @@ class UnsafeOptions:
     output: bool  # --unsafe-output: vifs whose output cannot be buffered
     untested: bool  # --unsafe-untested-xen: a Xen release that is neither tested in the lab nor self-tested
     lists: AllowLists = DEFAULT_LISTS
+    grants: bool = False  # persistent grants; only for a sample, so there is no option
 
     @classmethod
     def of_host(cls, options: SecondaryOptions) -> UnsafeOptions:
@@ -492,7 +493,7 @@ class Hypervisor(Protocol):
         ...
 
     def written_bytes(self, info: DomainInfo) -> int:
-        """Return a counter of the bytes that a running guest writes to `info.disks`. Raises HypervisorError."""
+        """Return a counter of the bytes that a running guest writes to block devices. Raises HypervisorError."""
         ...
 
     def unblock_output(self, info: DomainInfo) -> None:
@@ -543,6 +544,22 @@ class Hypervisor(Protocol):
     def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
         """Return the definition of a guest after `edit`, for boot(). Changes nothing. Raises a CheckpointdError if the
         edit is invalid, needs what this host does not have, or would leave the guest impossible to protect.
+        """
+        ...
+
+    def plan_conversion(
+        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+    ) -> Conversion:
+        """Return what `protect --restart` would change. Changes nothing. Raises as redefine() does.
+
+        `info`: from with_requirements(). `cpus`: of the other hosts. `restart`: the running domain cannot be protected.
+        """
+        ...
+
+    def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
+        """Apply a result of plan_conversion(), and return the path of the former file, if it has changed. A guest that
+        does not come up is booted as it was. `timeout`: s for its shutdown, and again for its boot. Raises
+        HypervisorError and StateError, whose message has the guest's state.
         """
         ...
 

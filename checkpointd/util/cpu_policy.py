@@ -7,6 +7,7 @@ guest has read them at its boot, and keeps using them.
 from __future__ import annotations
 
 import json
+import operator
 import re
 from collections.abc import Iterable
 from contextlib import suppress
@@ -62,6 +63,10 @@ class CpuPolicy:
             features, leaves, native, (vendor, arch_caps) = groups
             return cls(features, leaves, native, vendor, arch_caps)
         return cls()
+
+    def fits(self, host: CpuPolicy) -> bool:
+        """Return whether a host of the same vendor has each feature and each leaf of this CPU."""
+        return not self.missing_on(host) and all(map(operator.le, self.leaves, host.leaves))
 
     def missing_on(self, host: CpuPolicy) -> dict[Register, int]:
         """Return the bits of each register that this CPU has, and that are not safe to use on `host`."""

@@ -1,9 +1,10 @@
-"""The types with which `checkpointd configure` changes a guest's definition: its memory, disks and networks."""
+"""The types with which `configure` and `protect --restart` change a guest's definition, such as its disks."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from checkpointd.util.check_result import CheckResult
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import DomainInfo
 
@@ -26,3 +27,17 @@ class Definition:
 
     info: DomainInfo  # enough to boot the guest, and to check a standby for it
     differences: tuple[str, ...]  # from the present definition, such as "memory: 1GiB -> 2GiB"; empty: none
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class Conversion:
+    """What `protect --restart` does to a running guest that is not in the cluster yet."""
+
+    info: DomainInfo | None  # the guest afterwards, for the check of a standby; None: it cannot be converted
+    changes: tuple[str, ...] = ()  # for the operator; empty: there is nothing to do
+    restarts: bool = False  # the guest cannot be protected without the changes
+    file: str = ""  # the path of its configuration
+    text: str = ""  # the new content of that file; "": it is unchanged
+    advice: str = ""  # which other type of guest suits it
+    refusals: tuple[CheckResult, ...] = ()  # of the guest's host, which the changes do not resolve

@@ -157,6 +157,11 @@ class DomainInfo:
         return max(1, configured if isinstance(configured, int) else 0)
 
     @property
+    def is_virtio(self) -> bool:
+        """Whether the guest has checkpointd's device model."""
+        return "/qemu-checkpointd" in str(self.config.get("xl", ""))
+
+    @property
     def xen_version(self) -> str:
         """The version of the Xen that runs the guest, such as "4.17"; "": none."""
         return str(self.config.get("xen", ""))

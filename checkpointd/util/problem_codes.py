@@ -158,7 +158,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["host-only-bridge", "routed-vif"], "Bridge has no uplink"]
     | Annotated[Literal[
         "pv-guest", "unsupported-settings", "no-start-gate", "disk-not-replicated",
-        "virtio-settings", "virtio-hotplug",
+        "virtio-settings", "virtio-hotplug", "changes-needed",
         "output-not-bufferable", "persistent-grants", "passthrough-device", "colo-needs-pvh",
         "colo-disk-not-replicated", "colo-backend-not-supported", "colo-vif-routed", "driver-domain", "xl-remus-buffer",
         "unknown-device", "disk-backend-missing", "tcx-program", "xdp-program", "interface-missing",

@@ -31,12 +31,19 @@ from checkpointd.primary.preflight.guest_sample import GuestSample
 from checkpointd.primary.preflight.link_sample import LinkSample, sample_link
 from checkpointd.primary.preflight.local_checks import run_checks, suspend_cost
 from checkpointd.primary.suspend_advice import suspend_advice
-from checkpointd.util.check_result import CheckResult, failed, first_refusal, ok, unknown, warning
+from checkpointd.util.check_result import CheckResult, Verdict, failed, ok, unknown, warning
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, DaemonError, DomainBusyError
 
 _NAME: Final = "estimate"
+# The refusals that allow a sample, with what it then omits.
+_UNCOUNTED: Final = {
+    "pv-guest": "The dirty pages and the pause. Only a PVH or HVM guest can be sampled for them.",
+    "persistent-grants": "The pages into which the guest reads from its disks. They bypass the dirty log.",
+    "disk-not-replicated": "Writes to a disk image that QEMU opens, if the guest has one.",
+}
+_ONLY_REPLICATION: Final = ("output-not-bufferable", "missing-modules", "dirty-log-unsupported")
 _THROTTLE_HINT: Final = "It stays protected, unless --max-throttle is lower. See `checkpointd runbook guest-throttled`."
 
 
@@ -72,15 +79,19 @@ def estimate(options: PrimaryOptions, facts: Facts, standby: Host | None = None)
     """
     domain = facts.domain
     # The secondary's refusals, such as a missing fence, do not affect the cost.
-    if not isinstance(domain, DomainFacts) or first_refusal(run_checks(replace(facts, peer=None))):
+    refusals = {each.code for each in run_checks(replace(facts, peer=None)) if each.verdict is Verdict.REFUSED}
+    if not isinstance(domain, DomainFacts) or refusals - {*_UNCOUNTED, *_ONLY_REPLICATION}:
         return Estimate([unknown(_NAME, "no-estimate", "The guest was not sampled.", "Resolve the refusal above.")])
     try:
         if domain.engine and domain.engine.protects:
             cost = _measure_cost(options, domain.info)
             return Estimate(list(cost_results(cost)), cost=cost)
         if standby or isinstance(facts.peer, PeerFacts):
-            sample = _take_sample(options, domain, standby)
-            return Estimate(list(sample_results(sample, options.compression)), sample=sample)
+            found = _take_sample(options, domain, standby, is_pv="pv-guest" in refusals)
+            missing = [text for code, text in _UNCOUNTED.items() if code in refusals]
+            hint = "Repeat this after the guest's restart."
+            found.results.extend(unknown("not counted", "no-estimate", text, hint) for text in missing)
+            return found
     except CheckpointdError as error:
         return Estimate([failed(_NAME, error)])
     hint = "Start one. In a pair, name it with --secondary IP."
@@ -104,16 +115,27 @@ def _measure_cost(options: PrimaryOptions, info: DomainInfo) -> Cost:
     )
 
 
-def _take_sample(options: PrimaryOptions, domain: DomainFacts, standby: Host | None) -> Sample:
+def _take_sample(options: PrimaryOptions, domain: DomainFacts, standby: Host | None, *, is_pv: bool) -> Estimate:
     """Sample the link, and then the guest. Raises CheckpointdError."""
     if standby:
         address = SecondaryAddress(standby.address, standby.control_port, standby.bulk_port, standby.fallbacks)
         options = replace(options, secondary=address)
     keys, endpoint = main.client_keys(options, standby.key if standby else "")
     link = sample_link(endpoint, keys)
-    allow = UnsafeOptions(disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen)
+    allow = UnsafeOptions(disk=True, output=True, untested=options.unsafe_untested_xen, grants=True)  # no replica
     hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
-    return Sample(_sample_guest(hypervisor, options, domain), link)
+    if is_pv:
+        before, started = hypervisor.written_bytes(domain.info), MONOTONIC()
+        time.sleep(guest_sample.SAMPLE_NS / SECOND)
+        rate = (hypervisor.written_bytes(domain.info) - before) * SECOND // (MONOTONIC() - started)
+        return Estimate([ok("disk writes", f"{format_rate(rate)}."), _link_rate(link)])
+    sample = Sample(_sample_guest(hypervisor, options, domain), link)
+    return Estimate(list(sample_results(sample, options.compression)), sample=sample)
+
+
+def _link_rate(link: LinkSample) -> CheckResult:
+    rate, round_trip = format_rate(link.bytes_per_s), _ms(link.round_trip_ns)
+    return ok("link rate", f"{rate} with encryption, and a round trip of {round_trip}.")
 
 
 def _sample_guest(hypervisor: Hypervisor, options: PrimaryOptions, facts: DomainFacts) -> GuestSample:
@@ -152,9 +174,7 @@ def sample_results(sample: Sample, compression: str) -> Iterator[CheckResult]:
         "pause", f"{_ms(guest.pause_ns)} without copying.{own} Copying the dirty pages takes {_ms(guest.copy_ns)}."
     )
     yield from suspend_cost(suspend_advice(guest.own_suspend_ns, guest.pause_ns + guest.copy_ns))
-    yield ok(
-        "link rate", f"{format_rate(link.bytes_per_s)} with encryption, and a round trip of {_ms(link.round_trip_ns)}."
-    )
+    yield _link_rate(link)
     memory = guest.delta_bytes_per_s if compression == "off" else guest.compressed_bytes_per_s
     total = memory + guest.disk_bytes_per_s
     message = f"Memory and disks produce {format_rate(total)} to send"

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
     from checkpointd.util.problem import Problem
 
 CACHE_INDEX = 4  # bytes per page of the guest (csrc/page_cache.h)
+_FROM_DEFINITION = (
+    *("disk-not-replicated", "persistent-grants", "disk-backend-missing", "passthrough-device", "unknown-device"),
+    *("dirty-log-unsupported", "populate-on-demand"),
+)
 
 
 def run_checks(facts: Facts) -> list[CheckResult]:
@@ -48,8 +52,6 @@ def run_checks(facts: Facts) -> list[CheckResult]:
         results += check_secondary(peer, facts)
     elif facts.keys_error:
         results.append(unknown("secondary", "no-keys", "Not queried, because a key is missing.", "Fix `keys` first."))
-    elif not facts.config.secondary:
-        results.append(ok("standby", "None yet. `checkpointd protect` chooses one, and checks it."))
     elif problem := facts.no_secondary:
         results.append(unknown("secondary", problem.code, problem.message, problem.hint))
     return results
@@ -58,6 +60,12 @@ def run_checks(facts: Facts) -> list[CheckResult]:
 def exit_code(results: Sequence[CheckResult]) -> int:
     """Return the exit code of the first refusal, or 0."""
     return next((result.exit_code for result in results if result.verdict is Verdict.REFUSED), 0)
+
+
+def ends_with_restart(result: CheckResult, facts: Facts) -> bool:
+    """Return whether this is a refusal that no guest has after `protect --restart` has accepted its new definition."""
+    by_type = isinstance(facts.domain, DomainFacts) and result in facts.domain.eligibility
+    return result.verdict is Verdict.REFUSED and (by_type or result.code in _FROM_DEFINITION)
 
 
 def _software(facts: Facts) -> Iterator[CheckResult]:

@@ -253,9 +253,9 @@ def _cpu(guest: DomainInfo, host: CpuPolicy, others: Sequence[CpuPolicy]) -> Che
     if cpu.vendor != host.vendor:
         message = "The secondary's CPU is from another vendor than the guest's, so the guest cannot resume on it."
         return _refused("CPU", Problem("cpu-features-missing", message, "Use hosts with CPUs from one vendor."))
-    count = sum(bits.bit_count() for bits in cpu.missing_on(host).values())
-    if not count and all(used <= limit for used, limit in zip(cpu.leaves, host.leaves, strict=True)):
+    if cpu.fits(host):
         return ok("peer CPU", "The secondary supports all of the guest's CPU features.")
+    count = sum(bits.bit_count() for bits in cpu.missing_on(host).values())
     what = f"{count} of the guest's CPU features" if count else "all of the guest's CPUID leaves"
     name, file = shlex.quote(guest.name), shlex.quote(f"/etc/xen/{guest.name}.cfg")
     hint = (
@@ -339,7 +339,11 @@ class ReadinessCheck:
         return first_refusal(results)
 
     def problem_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Problem | None:
-        """Like problem(), but skip the rules that need a file system or another process.
+        """Return the first refusal among the results_without_blocking()."""
+        return first_refusal(self.results_without_blocking(guest, admitted=admitted))
+
+    def results_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Iterator[CheckResult]:
+        """Like results(), but skip the rules that need a file system or another process.
 
         `admitted`: the guest has a replica here or has failed over, so also skip those on the host's capacity. Its
         primary must be able to reconnect, or be refused for its term, however little memory is left.
@@ -348,7 +352,7 @@ class ReadinessCheck:
         if not admitted:
             with suppress(HypervisorError):  # a refusal ends the primary, and problem() reports an error that lasts
                 facts = reclaimed(guest, self._measured(facts))
-        return first_refusal(assess(guest, facts))
+        return assess(guest, facts)
 
     def displaced_by(self, guest: DomainInfo) -> list[str]:
         """Return reclaimable() if the guest's replica does not fit beside that memory. Never blocks."""

@@ -11,7 +11,7 @@ import shlex
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.procedure import Procedure
@@ -24,19 +24,40 @@ from checkpointd.ha import requests
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import selector
+from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import (
     CheckpointdError,
     ClusterError,
+    HypervisorError,
     NoSuchDomainError,
     OwnershipError,
     ProtectionLostError,
     RestartPendingError,
+    StateError,
     UnsupportedGuestError,
     UsageError,
 )
+from checkpointd.util.later_effects import continuing
 
 Options: TypeAlias = Mapping[str, str]  # of a guest's primary, as in GuestSpec
+
+
+class Restart(NamedTuple):
+    """The options of `protect --restart`."""
+
+    virtio: bool
+    timeout_ns: int
+
+
+class NewGuest(NamedTuple):
+    """A running guest that is to join the cluster."""
+
+    owner: Host
+    info: DomainInfo
+    term: int  # its first one in the cluster
+    request: requests.PlanConversion
+    planned: Conversion  # the reply
 
 
 class Operations(Procedure):
@@ -45,18 +66,30 @@ class Operations(Procedure):
     # ------------------------------------------------------------ protect
 
     def protect(
-        self, guest: str, *, standby: str | None = None, options: Callable[[Options], Options] = dict, wait: bool = True
+        self,
+        guest: str,
+        *,
+        standby: str | None = None,
+        options: Callable[[Options], Options] = dict,
+        wait: bool = True,
+        restart: Restart | None = None,
     ) -> None:
         """Add a running guest to the cluster, or change one that is in it. `options` returns the guest's new options
-        for its old ones, or raises UsageError.
+        for its old ones, or raises UsageError. `restart`: first make the changes that a new guest needs.
         """
         survey = self._await_standbys(standby)
         wanted = survey.host(standby) if standby else None
         if known := survey.find(guest):
             uuid = self._select(survey, guest)
-            self._reconfigure(survey, uuid, wanted, options(survey.state.guests[uuid].spec.options))
+            spec = survey.state.guests[uuid].spec
+            if restart and restart.virtio and not spec.info.is_virtio:
+                raise UsageError(
+                    f"{spec.name} is in the cluster. {UNCHANGED} To convert it, first run `checkpointd unprotect "
+                    f"{shlex.quote(spec.name)}`. Its replica volumes are used again."
+                )
+            self._reconfigure(survey, uuid, wanted, options(spec.options))
         else:
-            uuid = self._add(survey, guest, wanted, options({}))
+            uuid = self._add(survey, guest, wanted, options({}), restart)
         should_run = known is None or known.state is not GuestState.STOPPED
         if wait and should_run and (problem := self._await_protection(uuid)):
             raise ProtectionLostError(problem)
@@ -76,7 +109,8 @@ class Operations(Procedure):
             self._output.progress("Waiting until a host is ready to be the standby.")
             time.sleep(self.interval)
 
-    def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options) -> str:
+    def _examine(self, survey: Survey, name: str, wanted: Host | None, *, virtio: bool) -> NewGuest:
+        """Find a guest that is to join the cluster, and have its host check it."""
         owner, info = self._locate(survey, name)
         if known := survey.find(info.uuid):
             raise UsageError(f"This guest is in the cluster as {known.name}. {UNCHANGED} Use that name.")
@@ -86,12 +120,47 @@ class Operations(Procedure):
             raise ClusterError(f"{owner.name} is drained. {UNCHANGED} Run `checkpointd undrain {owner.name}`.")
         old = survey.state.guests.get(info.uuid)
         term = max(self._last_pair_term(survey, owner, info), old.record.term if old else 0) + 1
-        spec = GuestSpec(info=info, options=options)
-        self._require_mode(spec, owner)
         if wanted:
-            self._require_available(survey, wanted, owner, spec.name)
-        self._output.plan(f"protect {info.name}, which runs on {owner.name}")
-        standby = self._admit(survey, spec, owner, wanted)
+            self._require_available(survey, wanted, owner, info.name)
+        standbys = [wanted] if wanted else survey.candidates(owner.id, info.uuid)
+        request = requests.PlanConversion(info.uuid, tuple(host.id for host in standbys), virtio)
+        return NewGuest(owner, info, term, request, self._client.rpc.call(owner, request))
+
+    def _convert(self, new: NewGuest, timeout_ns: int) -> None:
+        """Have the owner's agent make the changes. It completes or undoes them even if this command ends."""
+        owner, name, planned = new.owner.name, new.info.name, new.planned
+        if planned.restarts:
+            self._output.line(
+                f"Restarting {name}. If it does not come up, {owner} boots it as it was. If {owner}'s agent fails "
+                f"meanwhile, run `xl create {shlex.quote(planned.file)}` there, after `xl destroy` if the guest hangs."
+            )
+        effect = f"{owner} continues with the changes. When {name} runs again, repeat this command."
+        with continuing(effect, unless=(HypervisorError, StateError, UsageError)):
+            self._output.changed = True
+            backup = self._client.rpc.call(new.owner, requests.Convert(new.request, planned.changes, timeout_ns))
+        self._output.line(f"{name} runs with the changes." + f" Its former file is {backup}." * bool(backup))
+
+    def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, restart: Restart | None) -> str:
+        new = self._examine(survey, name, wanted, virtio=bool(restart and restart.virtio))
+        owner, info, term, _, planned = new
+        if planned.refusals or planned.info is None:
+            reasons = (f"{each.name}: {each.message} {each.hint}".rstrip() for each in planned.refusals)
+            raise UnsupportedGuestError("\n  ".join([f"{info.name} cannot be protected. {UNCHANGED}", *reasons]))
+        spec, changes = GuestSpec(info=planned.info, options=options), planned.changes if restart else ()
+        self._require_mode(spec, owner)
+        if changes or planned.restarts:
+            self._output.line("\n  ".join([f"Changes on {owner.name}:", *planned.changes]))
+            self._output.data["changes"] = list(planned.changes)
+        if changes or planned.restarts or self._output.dry_run:
+            self._admit(survey, spec, owner, wanted, trial=True)
+        if planned.restarts and not restart:
+            raise UnsupportedGuestError(f"The changes need a restart of {info.name}. {UNCHANGED} Add --restart.")
+        self._output.plan(f"{'restart and ' * planned.restarts}protect {info.name}, which runs on {owner.name}")
+        if restart and changes:
+            self._convert(new, restart.timeout_ns)
+            with continuing(f"{info.name} keeps running with the changes above, and without an autostart."):
+                return self._add(self._begin(), info.uuid, wanted, options, None)
+        standby, old = self._admit(survey, spec, owner, wanted), survey.state.guests.get(info.uuid)
         guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
 
@@ -127,6 +196,8 @@ class Operations(Procedure):
         if wanted and admits:
             self._require_available(survey, wanted, survey.owner(uuid), spec.name)
         differs = spec != guest.spec or needs_standby or prefers_other
+        if admits and self._output.dry_run:
+            self._admit(survey, spec, survey.owner(uuid), wanted, trial=True)
         self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
         if admits:
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted)

@@ -20,6 +20,7 @@ from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha import requests
 from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import HostId, TermRecord
+from checkpointd.util.check_result import CheckResult, failed, first_refusal
 from checkpointd.util.errors import CheckpointdError, ClusterError, RefusedError
 from checkpointd.util.problem import Problem
 
@@ -74,6 +75,7 @@ class Procedure:
         self._true_since: dict[str, float] = {}  # see _has_lasted()
         self._failures: dict[str, RepeatedFailures] = {}  # by UUID
         self._latest: Survey | None = None
+        self.trials: dict[str, list[CheckResult]] = {}  # the results of _admit(), by the name of the host
         self._is_frozen = False  # at the last poll()
         # The entries in which this command has made a request, with their last known values.
         self._specs: dict[str, GuestSpec] = {}
@@ -107,17 +109,24 @@ class Procedure:
 
     # ------------------------------------------------------------ protection
 
-    def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None) -> Host:
-        """Return the first candidate that accepts the guest as its standby, and has created its volumes."""
+    def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, trial: bool = False) -> Host:
+        """Return the first candidate that accepts the guest as its standby, and has created its volumes. `trial`: it
+        has removed them again.
+        """
         sparse = self._client.rpc.call(owner, requests.SparseDisks(spec.info)) if spec.info.disks else {}
         refusals = []
         for host in [wanted] if wanted else survey.candidates(owner.id, spec.info.uuid):
             try:
-                problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner, sparse))
-                if problem is None:
+                if trial:
+                    self.trials[host.name] = self._client.rpc.call(host, requests.CheckStandby(spec, owner, sparse))
+                    problems = [first_refusal([each]) for each in self.trials[host.name]]
+                else:
+                    problems = [self._client.rpc.call(host, requests.PrepareStandby(spec, owner, sparse))]
+                if not any(problems):
                     return host
-                refusals.append(f"{host.name}: {problem}")
+                refusals += [f"{host.name}: {each}" for each in problems if each]
             except CheckpointdError as error:
+                self.trials[host.name] = [failed("peer", error)]
                 refusals.append(f"{host.name}: {error}")
         if not refusals:
             raise ClusterError(

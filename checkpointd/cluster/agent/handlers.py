@@ -48,8 +48,15 @@ class BlockingHandlers:
             requests.CachedState: self._state,
             requests.SparseDisks: lambda info: local.sparse_disks(info),
             requests.PrepareStandby: lambda spec, owner, sparse: local.prepare_standby(
-                spec, owner, sparse, [CpuPolicy.parse(self.cpus.get(host, "")) for host in self._state().hosts]
+                spec, owner, sparse, [*self._cpus().values()]
             ),
+            requests.CheckStandby: lambda spec, owner, sparse: local.check_standby(
+                spec, owner, sparse, [*self._cpus().values()]
+            ),
+            requests.PlanConversion: lambda **plan: local.plan_conversion(
+                requests.PlanConversion(**plan), self._cpus()
+            ),
+            requests.Convert: lambda **request: local.convert(requests.Convert(**request), self._cpus()),
             requests.DescribeGuest: lambda name: local.describe_guest(name),
             requests.Redefine: lambda spec, edit: redefine(local.hypervisor, local.records, spec, edit),
             requests.CheckAddedDisks: lambda old, new: check_added_disks(
@@ -65,6 +72,9 @@ class BlockingHandlers:
             requests.ReadCopy: lambda uuid, extents: local.read_copy(uuid, extents),
             requests.PurgeVolumes: lambda uuid, source: local.purge_volumes(uuid, source),
         }
+
+    def _cpus(self) -> dict[str, CpuPolicy]:
+        return {host: CpuPolicy.parse(self.cpus.get(host, "")) for host in self._state().hosts}
 
     def status(self) -> dict[str, list[Any]]:
         """Return under "daemons" the status of each daemon that responds."""

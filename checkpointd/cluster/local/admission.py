@@ -9,20 +9,23 @@ import argparse
 import shlex
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 from checkpointd.cluster.local import volumes
 from checkpointd.daemon import host_config
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha.ownership import Copy, Ownership
-from checkpointd.ha.requests import PairState
+from checkpointd.ha.requests import PairState, PlanConversion
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.primary.preflight.gather import gather_local
-from checkpointd.primary.preflight.local_checks import run_checks
+from checkpointd.primary.preflight.local_checks import ends_with_restart, run_checks
 from checkpointd.secondary.guest.readiness import ReadinessCheck
-from checkpointd.util.check_result import Verdict
+from checkpointd.util.check_result import CheckResult, Verdict, failed, refused
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import UnsupportedGuestError
+from checkpointd.util.errors import CheckpointdError, RefusedError, problem_of
 from checkpointd.util.problem import Problem
 
 
@@ -30,19 +33,47 @@ class _RefusedError(Exception):
     """Carries a refusal out of volumes.provided(), which then undoes its work."""
 
 
-def require_protectable(info: DomainInfo, environment: Mapping[str, str]) -> None:
-    """Raise UnsupportedGuestError with every reason for which a primary with this environment could not protect a local
-    guest. Raises UsageError if its configuration is invalid.
+def plan(
+    hypervisor: Hypervisor,
+    info: DomainInfo,
+    request: PlanConversion,
+    cpus: Mapping[str, CpuPolicy],
+    environment: Mapping[str, str],
+) -> Conversion:
+    """Return what a local guest needs before a primary with this environment can protect it. `cpus`: of the hosts, by
+    their IDs. Raises UsageError if that primary's configuration is invalid.
     """
     flags = argparse.Namespace(uuid=info.uuid, unsafe_disk="no", unsafe_output="no")  # a cluster allows neither
     facts, _ = gather_local(host_config.load(PrimaryOptions, flags, environment))
     refusals = [each for each in run_checks(facts) if each.verdict is Verdict.REFUSED]
-    if refusals:
-        reasons = "".join(f"\n  {each.name}: {each.message} {each.hint}".rstrip() for each in refusals)
-        raise UnsupportedGuestError(
-            f"{shlex.quote(info.name)} cannot be protected, so nothing was changed. The --unsafe-disk and "
-            f"--unsafe-output options do not apply in a cluster.{reasons}"
-        )
+    remaining = [each for each in refusals if not ends_with_restart(each, facts)]
+    standbys = [cpu for host, cpu in cpus.items() if host in request.standbys and cpu.vendor == info.cpu.vendor]
+    restart = remaining != refusals or bool(standbys and not any(map(info.cpu.fits, standbys)))
+    try:
+        planned = hypervisor.plan_conversion(info, [*cpus.values()], restart=restart, virtio=request.virtio)
+        hypervisor.require_allowed(planned.info or info)  # the next boot here is from the spec
+    except CheckpointdError as error:
+        return Conversion(None, refusals=(*refusals, failed("configuration", error)))
+    return replace(planned, refusals=tuple(remaining))
+
+
+def try_out(
+    info: DomainInfo,
+    sparse: Mapping[str, int],
+    hypervisor: Hypervisor,
+    records: OwnershipStore,
+    readiness: ReadinessCheck,
+    host: str,
+) -> list[CheckResult]:
+    """Like prepare(), but return the result of each rule, and always undo its work. Raises nothing."""
+    try:
+        with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
+            results = readiness.results(info)
+            raise _RefusedError
+    except CheckpointdError as error:
+        storage = refused("peer storage", problem_of(error).code, str(error), "", RefusedError)
+        return [storage, *readiness.results_without_blocking(info)]
+    return results
 
 
 def prepare(

@@ -9,8 +9,8 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -60,8 +60,10 @@ from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.switchover_client import Handover, retain_memory
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put_volatile
+from checkpointd.util.check_result import CheckResult, refused
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -70,6 +72,7 @@ from checkpointd.util.errors import (
     HypervisorError,
     NoSuchDomainError,
     OwnershipError,
+    RefusedError,
     StateError,
     UsageError,
     problem_of,
@@ -90,6 +93,7 @@ START_TIMEOUT: Final = 10.0  # s to wait for a new engine's control socket; afte
 START_POLL: Final = 0.02  # s; a daemon's registration raises no event
 DETACH_GRACE: Final = 10.0  # s for an engine to undo its changes to the domain and exit, before it is killed
 RETAIN_WAIT: Final = 3.0  # s that one action waits for memory to be retained, so that it is not reported as overdue
+PLAN_WAIT: Final = 10.0  # s for another command's check of the same guest; only a restart takes longer
 RESTART_DELAY: Final = 1.0  # s between two starts of a secondary that keeps exiting
 CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirements is not repeated
 BOOT_MEMORY: Final = 1.1  # times a guest's memory; includes Xen's overhead, and the video memory of a small guest
@@ -223,6 +227,7 @@ class LocalHost:
         self._secondary_stopped: DaemonEntry | None = None  # the last one that was sent SIGTERM
         self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
         self._volume_check = VolumeCheck(timeout_factor)
+        self._conversions: dict[str, threading.Lock] = {}  # by UUID
         self._preparing = threading.Lock()  # protects the next one, and the volumes
         self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
         self._retained: Mapping[str, int] = {}  # SecondaryStatus.retained_bytes, as last observed
@@ -835,6 +840,21 @@ class LocalHost:
             return problem_of(error)
         return None
 
+    def check_standby(
+        self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int], other_cpus: Sequence[CpuPolicy]
+    ) -> list[CheckResult]:
+        """Apply the rules of prepare_standby(), and change nothing. Raises CheckpointdError."""
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
+
+        info, readiness = _as_remote(spec.info), self._readiness(other_cpus)
+        problem = self._check_vacant(info, owner) or self.records.load(info.uuid).conflict
+        problems = self._check_uplinks(info), problem or self._volume_check.problem(self.hypervisor, info)
+        results = [refused("peer", each.code, each.message, each.hint, RefusedError) for each in problems if each]
+        if problems[1]:
+            return results
+        with self._preparing:
+            return results + admission.try_out(info, sparse, self.hypervisor, self.records, readiness, self.name)
+
     def _volumes(self, info: DomainInfo) -> Hashable:
         """Return a value that changes with the guest's volumes, their entries in its record, and any consent."""
         record = self.records.load(info.uuid)
@@ -866,25 +886,48 @@ class LocalHost:
 
     def describe_guest(self, name: str) -> DomainInfo:
         """Return the description of a local guest, by its name, domain ID or UUID. Raises NoSuchDomainError, and
-        UnsupportedGuestError or DomainBusyError if the guest is not in the cluster yet and cannot join it.
+        DomainBusyError if a primary protects it outside the cluster.
         """
-        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
-
         domains = [guest.info for guest in self.hypervisor.guests().values() if guest.info]
         found = selector.select(name, domains)
         if found is None:
             names = ", ".join(info.name for info in domains) or "none"
             raise NoSuchDomainError(f"{name} is not running on {self._host.name}. Its guests: {names}.")
-        if self.records.load(found.uuid).arbiter is ArbiterKind.PAIR:
-            if entry := self._daemon(Service(found.uuid)):
-                raise DomainBusyError(
-                    f"A primary (pid {entry.pid}) protects {found.name} outside the cluster, so nothing was changed. "
-                    f"Stop it: `systemctl disable --now {Service(found.uuid).unit}`."
-                )
-            admission.require_protectable(found, os.environ | variables(self._common))
-        info = self._description(found)
-        self.hypervisor.require_allowed(info)  # the next boot here is from the spec
-        return info
+        if self.records.load(found.uuid).arbiter is ArbiterKind.PAIR and (entry := self._daemon(Service(found.uuid))):
+            raise DomainBusyError(
+                f"A primary (pid {entry.pid}) protects {found.name} outside the cluster, so nothing was changed. "
+                f"Stop it: `systemctl disable --now {Service(found.uuid).unit}`."
+            )
+        return self._description(found)
+
+    def plan_conversion(self, request: requests.PlanConversion, cpus: Mapping[str, CpuPolicy]) -> Conversion:
+        """See requests.PlanConversion. `cpus`: of the hosts, by their IDs. Raises CheckpointdError."""
+        with self._converting(request, cpus) as (_, planned):
+            return planned
+
+    def convert(self, request: requests.Convert, cpus: Mapping[str, CpuPolicy]) -> str:
+        """See requests.Convert, and plan_conversion()."""
+        with self._converting(request.plan, cpus) as (info, planned):
+            if planned.refusals or planned.changes != request.changes:
+                raise UsageError(f"{info.name} or its file has just changed, so it was not restarted. Retry.")
+            return self.hypervisor.convert(info, planned, request.timeout_ns / 1e9)
+
+    @contextmanager
+    def _converting(
+        self, request: requests.PlanConversion, cpus: Mapping[str, CpuPolicy]
+    ) -> Iterator[tuple[DomainInfo, Conversion]]:
+        """Provide a guest and its plan. No other command can add it to the cluster during the block."""
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
+
+        if not (lock := self._conversions.setdefault(request.uuid, threading.Lock())).acquire(timeout=PLAN_WAIT):
+            raise DomainBusyError("An earlier `protect --restart` is still restarting the guest. Retry afterwards.")
+        try:
+            info = self.describe_guest(request.uuid)
+            if self.records.load(info.uuid).arbiter is ArbiterKind.CLUSTER:
+                raise DomainBusyError(f"{info.name} is in the cluster, or is just leaving it. Retry.")
+            yield info, admission.plan(self.hypervisor, info, request, cpus, os.environ | variables(self._common))
+        finally:
+            lock.release()
 
     def check_options(self, uuid: str, options: Mapping[str, str]) -> None:
         """Raise CheckpointdError if the guest has a primary here that would refuse these options of its spec."""

@@ -254,9 +254,9 @@ def number(name: str) -> Device:
     return os.major(device), os.minor(device)
 
 
-def written_bytes(name: str) -> int:
-    """Return the bytes that were written to a device since its creation. Raises OSError."""
-    counters = Path("/sys/dev/block/{}:{}/stat".format(*number(name))).read_bytes().split()
+def written_bytes(device: Device) -> int:
+    """Return the bytes that were written to any block device since its creation. Raises OSError."""
+    counters = Path("/sys/dev/block/{}:{}/stat".format(*device)).read_bytes().split()
     return int(counters[6]) * SECTOR  # Documentation/block/stat.rst
 
 

@@ -6,7 +6,7 @@ import logging
 import shlex
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -51,9 +51,10 @@ from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, ok
-from checkpointd.util.definition import Definition, Edit
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.definition import Conversion, Definition, Edit
 from checkpointd.util.domain_info import CRASHES
-from checkpointd.util.errors import BUG_HINT, HypervisorError, NoSuchDomainError, StateError
+from checkpointd.util.errors import BUG_HINT, HypervisorError, NoSuchDomainError, StateError, UsageError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
 from checkpointd.wire.sockets import is_loopback
@@ -336,6 +337,17 @@ class EmbeddedHypervisor:
 
     def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
         return definition.redefine(old, edit, self.namespace)
+
+    def plan_conversion(
+        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+    ) -> Conversion:
+        if restart or virtio:
+            raise UsageError(f"{info.name} is an embedded guest, and only a Xen guest can be converted.")
+        return Conversion(info)
+
+    def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
+        """Do nothing: plan_conversion() returns no changes."""
+        return ""
 
     def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
         """Return nothing: an embedded guest has no configuration file."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import uuid as uuids
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -33,10 +33,11 @@ from checkpointd.hypervisor.base import (
 from checkpointd.hypervisor.capacity import available_memory, mappable
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.hypervisor.xen import inspection, preflight, tested_releases
+from checkpointd.hypervisor.xen import restart as restarts
 from checkpointd.hypervisor.xen.core import libraries, migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.devices import device_model, disk_config, virtio, virtio_config
-from checkpointd.hypervisor.xen.devices.attached import described_devices
+from checkpointd.hypervisor.xen.devices.attached import described_devices, devices_of, interfaces_of
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.drill.copy import XenDrills
 from checkpointd.hypervisor.xen.drill.state import CopyState
@@ -65,7 +66,8 @@ from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.util.check_result import CheckResult
-from checkpointd.util.definition import Definition, Edit
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.definition import Conversion, Definition, Edit
 from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -211,7 +213,12 @@ class XenHypervisor:
 
     def written_bytes(self, info: DomainInfo) -> int:
         try:
-            return sum(dm.written_bytes(dm.device_name(info.uuid, disk)) for disk in info.disks)
+            with closing(Xenstore(self._libs)) as store:
+                others = [each.backend for each in devices_of(store, info.domid) if each.writable and not each.ours]
+                nodes = [store.read(f"{backend}/physical-device") for backend in others]  # MAJOR:MINOR, hexadecimal
+            devices = [(int(node.split(":")[0], 16), int(node.split(":")[1], 16)) for node in nodes if node]
+            devices += [dm.number(dm.device_name(info.uuid, disk)) for disk in info.disks]
+            return sum(map(dm.written_bytes, devices))
         except OSError as error:
             raise HypervisorError(
                 f"Cannot count the disk writes of domain {info.domid}: {error}. Check `dmsetup ls --tree`."
@@ -310,6 +317,20 @@ class XenHypervisor:
         if absent := [name for name in requirements.missing(new.info.restore_config) if name not in own]:
             raise HypervisorError(f"The file requires {', '.join(absent)}. Provide that, or correct the file.")
         return new
+
+    def plan_conversion(
+        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+    ) -> Conversion:
+        return restarts.plan(self, info, cpus, restart=restart, virtio=virtio)
+
+    def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
+        def interfaces(domid: int) -> list[str]:
+            with closing(Xenstore(self._libs)) as store:
+                return [*interfaces_of(store, domid)]
+
+        if planned.restarts and planned.info:
+            restarts.Restart(self, info, timeout, interfaces).run(planned.info, planned.file)
+        return restarts.store(info, planned)
 
     def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
         return config_file.edited(guests)

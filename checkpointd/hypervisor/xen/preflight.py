@@ -149,8 +149,13 @@ def evaluate(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int) -> Doma
         domain.engine,
         eligibility=tuple(_eligibility(domain)),
         resources=tuple(_resources(domain, allow, interval_ns)),
-        write_log=RING_BYTES if any(device.ours for device in domain.devices) else 0,
+        write_log=RING_BYTES if _replicates(domain, allow) else 0,
     )
+
+
+def _replicates(domain: GuestFacts, allow: UnsafeOptions) -> bool:
+    """Return whether the guest has a replicated disk, or must get one."""
+    return any(device.ours or (device.writable and not allow.disk) for device in domain.devices)
 
 
 def _eligibility(domain: GuestFacts) -> Iterator[CheckResult]:
@@ -244,7 +249,7 @@ def _devices(domain: GuestFacts, allow: UnsafeOptions) -> Iterator[CheckResult]:
             )
         if not check.refused and not check.unprotected:
             yield _supported_device(name, device)
-    if domain.missing_modules and any(device.ours for device in domain.devices):
+    if domain.missing_modules and _replicates(domain, allow):
         yield refused(
             "disk",
             "missing-modules",

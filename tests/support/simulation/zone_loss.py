@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from checkpointd.admin.cluster.client import Survey
-from checkpointd.admin.cluster.quorum_check import quorum_result, zone_results
+from checkpointd.admin.cluster.guest_check import quorum_result, zone_results
 from checkpointd.cluster.summary import EtcdSummary, summarize
 from checkpointd.daemon.states import GuestState
 from checkpointd.util.check_result import Verdict

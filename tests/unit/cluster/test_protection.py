@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin.cluster.client import Survey
-from checkpointd.admin.cluster.quorum_check import quorum_result, zone_results
+from checkpointd.admin.cluster.guest_check import quorum_result, zone_results
 from checkpointd.admin.status import LocalFacts, status_of
 from checkpointd.cli.status_page import page
 from checkpointd.cluster.local.resource_manager import _Daemons

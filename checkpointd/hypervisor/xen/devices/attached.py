@@ -38,7 +38,11 @@ _QEMU_FORMATS: Final = {"aio": "raw", "vhd": "vpc"}
 # Block devices whose names show that their data is on the network.
 _NETWORK_DEVICE: Final = re.compile(r"/dev/(drbd|rbd|nbd|disk/by-path/.*(iscsi|fc)-)")
 # The field of UnsafeOptions that allows each problem. All other problems are always refused.
-_UNSAFE_OPTIONS: Final = {"disk-not-replicated": "disk", "output-not-bufferable": "output"}
+_UNSAFE_OPTIONS: Final = {
+    "disk-not-replicated": "disk",
+    "output-not-bufferable": "output",
+    "persistent-grants": "grants",
+}
 
 
 class StoreReader(Protocol):
@@ -187,8 +191,7 @@ def _problems(device: Device, obstacles: InterfaceProblems | None) -> Iterator[P
                 "disk-not-replicated",
                 f"Disk {device} is writable but not replicated. After a failover, its file systems and databases may "
                 "be lost at the next boot.",
-                f"{_replication_hint(device)} Alternatively, make the disk read-only, or accept the risk with "
-                "--unsafe-disk.",
+                f"{_replication_hint(device)} Alternatively, make the disk read-only.",
             )
         if device.dropped:
             yield Problem(
@@ -210,7 +213,7 @@ def _problems(device: Device, obstacles: InterfaceProblems | None) -> Iterator[P
                 "output-not-bufferable",
                 f"The output of {device} cannot be buffered. {cause.message} A failover could roll back state that "
                 "clients have already seen.",
-                f"{cause.hint} Alternatively, accept the risk with --unsafe-output.",
+                cause.hint,
             )
     elif device.kind in PASSTHROUGH:
         yield Problem(
@@ -246,7 +249,7 @@ def _replication_hint(disk: Device) -> str:
         into = "a new volume VOLUME of the disk's virtual size" if on_device else "a raw file"
         prepare = f"Shut down the guest, and convert the image to {into}: `{command}`. "
     return (
-        f"{prepare}Configure the disk on both hosts as 'format=raw, vdev={disk.name}, access=rw, "
+        f"{prepare}Configure the disk as 'format=raw, vdev={disk.name}, access=rw, "
         f"script={SCRIPT}, target={volume}', and restart the guest (docs/guide/disks.md)."
     )
 

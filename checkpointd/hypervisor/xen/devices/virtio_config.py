@@ -64,6 +64,11 @@ def corrections(config: Mapping[str, Any]) -> Iterator[str]:
     yield from _disk_corrections(config.get("disks", ()))
 
 
+def reaches_qemu(disk: Mapping[str, Any]) -> bool:
+    """Return whether libxl passes a disk that is no CD drive to QEMU."""
+    return bool(_SCSI_NAME.fullmatch(disk["vdev"]) or (_IDE_NAME.fullmatch(disk["vdev"]) and disk.get("readwrite")))
+
+
 def _disk_corrections(disks: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     by_letter: dict[str, str] = {}  # the last letter determines a disk's SCSI ID
     for disk in disks:
@@ -71,7 +76,7 @@ def _disk_corrections(disks: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         if disk.get("is_cdrom"):
             if not _IDE_NAME.fullmatch(vdev):
                 yield f"Rename the CD drive {vdev} to one of xvda to xvdd."
-        elif not (_SCSI_NAME.fullmatch(vdev) or (_IDE_NAME.fullmatch(vdev) and disk.get("readwrite"))):
+        elif not reaches_qemu(disk):
             yield f"Rename the disk {vdev} to one of sda to sdp."
         elif (other := by_letter.setdefault(vdev[-1], vdev)) != vdev:
             yield f"Give the disks {other} and {vdev} different last letters."

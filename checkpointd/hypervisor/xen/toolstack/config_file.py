@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
 import shlex
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -17,6 +16,7 @@ from checkpointd.daemon.units import format_size
 from checkpointd.hypervisor.base import AllowLists
 from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.hypervisor.xen.toolstack import config_diff, eligibility, permissions, recreate, requirements, xl
+from checkpointd.hypervisor.xen.toolstack.conversion import values_in
 from checkpointd.util.definition import Definition
 from checkpointd.util.domain_info import DISKS_MAX, MAX_PAGES, DomainInfo
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError, UsageError, VolumeError
@@ -33,7 +33,7 @@ def redefine(old: DomainInfo, text: str, allowed: AllowLists) -> Definition:
     Raises UsageError, UnsupportedGuestError, VolumeError and HypervisorError.
     """
     stored = str(old.config["xl"])
-    new = xl.XlConfig.of(config_diff.with_macs_of(stored, _parse(text, old.uuid)))
+    new = xl.XlConfig.of(config_diff.with_macs_of(stored, parse(text, old.uuid)))
     _require_supported(old, new)
     permissions.require_allowed(new.text, allowed)
     volumes = {}
@@ -84,40 +84,51 @@ def _require_supported(old: DomainInfo, new: xl.XlConfig) -> None:
         raise UnsupportedGuestError("A device in a driver domain cannot be protected. Remove its `backend`.")
 
 
-def edited(guests: Iterable[DomainInfo]) -> dict[str, Problem]:
-    """See Hypervisor.edited_files(). A file belongs to a guest by its uuid, or without one by its name."""
-    by_uuid, found = {each.uuid: each for each in guests if "xl" in each.config}, {}
+def find(guest: DomainInfo) -> tuple[Path, str] | None:
+    """Return the file of a guest, and its text. Of several, NAME.cfg is preferred."""
+    return min((each[1:] for each in _files([guest])), key=lambda each: each[0].stem != guest.name, default=None)
+
+
+def _files(guests: Iterable[DomainInfo]) -> Iterator[tuple[DomainInfo, Path, str]]:
+    """Yield each file of these guests with its text. A file belongs to a guest by its uuid, or without one by name."""
+    by_uuid = {each.uuid: each for each in guests if "xl" in each.config}
     by_name = {each.name: each for each in by_uuid.values()}
     for path in sorted(DIRECTORY.glob("*.cfg")):
         with suppress(OSError):
             text = path.read_text(encoding="utf-8", errors="replace")
             uuid = _setting(text, "uuid").lower()
-            info = by_uuid.get(uuid) if uuid else by_name.get(_setting(text, "name"))
-            if info and (changes := _changes(info, text)):
-                found[info.uuid] = Problem(
-                    "config-not-applied",
-                    f"{path} differs from the definition that the cluster boots: {changes}.",
-                    f"To apply it, run `checkpointd configure {shlex.join((info.name, str(path)))} --restart` there. "
-                    "Otherwise update or remove the file.",
-                )
+            if info := by_uuid.get(uuid) if uuid else by_name.get(_setting(text, "name")):
+                yield info, path, text
+
+
+def edited(guests: Iterable[DomainInfo]) -> dict[str, Problem]:
+    """See Hypervisor.edited_files()."""
+    found = {}
+    for info, path, text in _files(guests):
+        if changes := _changes(info, text):
+            found[info.uuid] = Problem(
+                "config-not-applied",
+                f"{path} differs from the definition that the cluster boots: {changes}.",
+                f"To apply it, run `checkpointd configure {shlex.join((info.name, str(path)))} --restart` there. "
+                "Otherwise update or remove the file.",
+            )
     return found
 
 
 def _changes(info: DomainInfo, text: str) -> str:
     try:
-        return "; ".join(config_diff.differences(str(info.config["xl"]), _parse(text, info.uuid)))
-    except (HypervisorError, ValueError, KeyError, TypeError, AttributeError):  # no file may end the agent
+        return "; ".join(config_diff.differences(str(info.config["xl"]), parse(text, info.uuid)))
+    except (HypervisorError, OSError, ValueError, KeyError, TypeError, AttributeError):  # no file may end the agent
         return "it could not be parsed"
 
 
 def _setting(text: str, name: str) -> str:
     """Return a string setting of a file; "": it has none. The last one counts, as in xl."""
-    values = re.findall(rf"""^(?:[^#\n]*;)?[ \t]*{name}\s*=\s*["']([^"'\n]*)["']""", text, re.MULTILINE)
-    return str(values[-1]) if values else ""
+    return values_in(text).get(name, "")[1:-1]
 
 
 @lru_cache(_CACHED_FILES)
-def _parse(text: str, uuid: str) -> str:
+def parse(text: str, uuid: str) -> str:
     """Return libxl's JSON for a file, which gets `uuid` if it has none. Creates no domain. Raises HypervisorError."""
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".cfg") as file:  # xl reads only regular files
         file.write(text if _setting(text, "uuid") else f'{text}\nuuid = "{uuid}"\n')

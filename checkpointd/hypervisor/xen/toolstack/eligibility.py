@@ -212,6 +212,20 @@ class BuildInfo:
     unsupported: tuple[str, ...] = ()  # devices and settings that are not on the allow-list
     ungated: bool = False  # the guest has a network, and none of its hotplug scripts calls the start gate
     virtio_corrections: tuple[str, ...] = ()  # see virtio_config.corrections()
+    pvh_boot_loader: str = ""  # see pvh_boot_loader()
+
+
+def pvh_boot_loader(config: Mapping[str, Any]) -> str:
+    """Return what a PVH guest needs in place of a `kernel` that is a GRUB for PV: the path of a GRUB, or "pygrub" for
+    the menu of GRUB 0.97. "": the guest has no such kernel, or runs it in the PV shim.
+    """
+    build = config.get("b_info", {})
+    directory, _, name = str(build.get("kernel") or "").rpartition("/")
+    if build.get("type.pvh", {}).get("pvshim") == "True":
+        return ""
+    if re.fullmatch(r"grub-(x86_64|i386)-xen\.bin|pvgrub(32|64)(\.bin)?", name):
+        return f"{directory if name.startswith('grub') else '/usr/lib/grub-xen'}/grub-i386-xen_pvh.bin"
+    return "pygrub" if re.fullmatch(r"pv-grub-x86_(32|64)\.gz", name) else ""
 
 
 def problems(build: BuildInfo) -> list[Problem]:
@@ -228,14 +242,22 @@ def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
     def remove(settings: str) -> str:
         return f"Remove {settings} from the guest's configuration, and restart the guest."
 
+    loader = build.pvh_boot_loader
+    boot = 'bootloader="pygrub" in place of kernel and extra' if loader == "pygrub" else f'kernel="{loader}"'
     return (
+        rule(
+            build.kind == "pvh" and bool(loader),
+            "pv-guest",
+            "The guest's GRUB can boot only a PV guest.",
+            f"Set {boot} in the guest's configuration.",
+        ),
         rule(
             build.kind == "pv",
             "pv-guest",
             "PV guests are not supported: their page tables contain machine addresses, and a Xen without shadow paging "
             "has no dirty log for them.",
-            'Set type="pvh" in the guest\'s configuration, and restart the guest. For kernels other than Linux 4.20 or '
-            "later, also set pvshim=1 and add about 32 MiB of memory.",
+            f'Set type="pvh"{f" and {boot}" * bool(loader)} in the guest\'s configuration, and restart the guest. For '
+            "kernels other than Linux 4.20 or later, set only that type and pvshim=1, and add about 32 MiB of memory.",
         ),
         rule(
             build.kind not in ("pv", "hvm", "pvh"),

@@ -14,7 +14,7 @@ from typing import Any, Final
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.devices import virtio_config
 from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
-from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo, unsupported
+from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo, pvh_boot_loader, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 
 log = logging.getLogger(__name__)
@@ -53,6 +53,7 @@ class XlConfig(BuildInfo):
             unsupported=unsupported(config),
             ungated=_bypasses_start_gate(config),
             virtio_corrections=tuple(virtio_config.corrections(config)),
+            pvh_boot_loader=pvh_boot_loader(config),
             text=text,
             max_pages=int(build.get("max_memkb", 0)) * 1024 // PAGE_SIZE,
             vcpus=int(build.get("max_vcpus", 1)),

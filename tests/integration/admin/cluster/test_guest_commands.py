@@ -50,7 +50,7 @@ from checkpointd.ha.schema import Change, ClusterState, Desired, Drain, Guest, G
 from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
 from checkpointd.util import codec, selector
-from checkpointd.util.definition import Definition
+from checkpointd.util.definition import Conversion, Definition
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from checkpointd.util.problem import Problem
@@ -93,6 +93,8 @@ class FakeAgent:
             ],
             requests.CachedState: lambda: cluster.state,
             requests.DescribeGuest: self.describe_guest,
+            requests.PlanConversion: lambda uuid, standbys, virtio: Conversion(self.describe_guest(uuid)),
+            requests.CheckStandby: lambda spec, owner, sparse: [],
             requests.SparseDisks: lambda info: {},
             requests.PrepareStandby: self.prepare_standby,
             requests.Redefine: lambda spec, edit: self.redefine(spec),

@@ -30,6 +30,7 @@ from checkpointd.cluster.reports import (
     ReplicaState,
 )
 from checkpointd.daemon import paths, registry
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
@@ -37,8 +38,9 @@ from checkpointd.hypervisor.base import Capacity
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util.clock import Clock
+from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
-from checkpointd.util.errors import HypervisorError, NoSuchDomainError, OwnershipError, UnsupportedGuestError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, OwnershipError
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
 from deploy.demos import embedded, inputlog
@@ -451,9 +453,10 @@ def test_describe_guest_finds_and_checks_it(site: Site) -> None:
     assert info == site.a.local.describe_guest(UUID) == site.a.local.describe_guest(str(info.domid))
     with pytest.raises(NoSuchDomainError, match="not running on b"):
         site.b.local.describe_guest("web")
+    request = requests.PlanConversion(UUID, (), virtio=False)
+    assert site.a.local.plan_conversion(request, {}) == Conversion(info)
     toolstack.pause(info)
-    with pytest.raises(UnsupportedGuestError, match="state: The guest is paused"):
-        site.a.local.describe_guest("web")
+    assert [each.code for each in site.a.local.plan_conversion(request, {}).refusals] == ["guest-paused"]
 
 
 @pytest.mark.parametrize("desired", list(Desired))

@@ -112,7 +112,7 @@ def test_check_in_cluster_queries_only_the_standby_and_needs_no_fence(
         assert [result for result in results if result.verdict is not Verdict.OK] == []
         return {result.name for result in results} & {"standby", "ports", "fence", "peer loss"}
 
-    assert passed() == {"standby"}
+    assert passed() == set()
     control, bulk = secondary.ports
     peer = PeerAddress("127.0.0.1", control, KeyStore(state_dir / "keys").own().public.decode(), bulk)
     record = TermRecord(1, "here", "there", Cause.PROTECT)

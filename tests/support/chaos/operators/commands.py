@@ -140,6 +140,7 @@ _CLUSTER = (
     Command(f"stop {{guest}} {_WAIT}", weight=2),
     Command(f"stop {{guest}} --force {_WAIT}"),
     Command("protect {guest} --no-wait", run=lambda site, host, _: site.protect(host, "--no-wait")),
+    Command("protect {guest} --restart --virtio --no-wait"),  # refused: it converts only a Xen guest
     Command(f"unprotect {{guest}} {_WAIT}", Risk.CONSENT),
     Command(f"unprotect {{guest}} --purge {_WAIT}", Risk.CONSENT, weight=3),
     Command(f"configure {{guest}} --memory 3MiB --restart {_WAIT}"),

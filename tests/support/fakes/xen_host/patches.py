@@ -22,7 +22,7 @@ from checkpointd.devices.block.nbd_device import KernelNbd
 from checkpointd.devices.block.tracking import era_map
 from checkpointd.devices.net import buffer, isolated_network, packet_socket, tc, topology
 from checkpointd.devices.net.rtnetlink import EGRESS, INGRESS, Netlink
-from checkpointd.hypervisor.xen import domain, hypervisor, inspection, preflight
+from checkpointd.hypervisor.xen import domain, hypervisor, inspection, preflight, restart
 from checkpointd.hypervisor.xen.colo import secondary_vm
 from checkpointd.hypervisor.xen.core import lib, versions
 from checkpointd.hypervisor.xen.devices import hotplug
@@ -105,6 +105,7 @@ def _xen(root: Path) -> None:
         _replace(module, EMULATORS=LOCAL.encode())
     _replace(preflight, missing_modules=partial(preflight.missing_modules, root))
     _replace(config_file, DIRECTORY=root / "etc/xen")
+    _replace(restart, INTERFACES=root / "interfaces")
     _replace(
         requirements,
         missing=lambda config, *_: missing(config, str(root)),
@@ -170,7 +171,7 @@ def _block(root: Path, kernel: RemoteDevices) -> None:
         number_of=number_of,
         number_of_open=lambda fd: number_of(f"/proc/self/fd/{fd}"),
         message=message,
-        written_bytes=lambda name: number(name) and kernel.ask("written"),
+        written_bytes=lambda _: kernel.ask("written"),
         is_busy=_returning(False),
     )
     _replace(geometry, of_device=measure)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -20,13 +21,15 @@ import tomllib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from checkpointd.util.proc import is_exiting
 from checkpointd.util.spawn import module_command
 from tests.support import ROOT
 from tests.support.fakes.xen_host import ROOT_VARIABLE, cpus
 from tests.support.fakes.xl_configs import virtio_config, xl_config
+
+_POSITIONAL = re.compile(r"(?:phy|file):([^,]+),(\w+),w")  # the syntax of a disk that xen-tools writes
 
 
 class Toolstack:
@@ -98,13 +101,23 @@ class Toolstack:
     def unpause(self, domid: int) -> None:
         self.write(f"/local/domain/{domid}", {"control/feature-suspend": 1})
         self.xen.xc_domain_unpause(None, domid)
+        with suppress(FileNotFoundError):  # a domain without a configuration has no vif
+            kind = json.loads(self.file(domid, "json").read_text())["c_info"]["type"]
+            if (self.root / f"{kind}-crashes").exists():
+                self.xen.xc_domain_shutdown(None, domid, 3)  # SHUTDOWN_crash
+            elif not (self.root / f"{kind}-hangs").exists():
+                self.send_packet(domid, "-emu" * (kind == "hvm"))
+
+    def send_packet(self, domid: int, suffix: str = "") -> None:
+        (statistics := self.root / f"interfaces/vif{domid}.0{suffix}/statistics").mkdir(parents=True, exist_ok=True)
+        (statistics / "rx_packets").write_text("1\n")
 
     def destroy(self, domid: int) -> None:
         self.xen.xc_domain_pause(None, domid)
         if pid := self.read(f"/local/domain/{domid}/image/device-model-pid"):
             with suppress(ProcessLookupError):
                 os.kill(int(pid), signal.SIGKILL)
-        if self.read(f"/libxl/{domid}/device/vbd/51712/backend"):
+        if self.read(f"/backend/vbd/{domid}/51712/script").endswith("checkpointd"):
             self._block_script("remove", f"backend/vbd/{domid}/51712")
         self.erase(domid)
 
@@ -132,9 +145,13 @@ class Toolstack:
     def _connect(self, domid: int, config: dict[str, Any], device_state: bytes) -> None:
         is_hvm, arguments = config["c_info"]["type"] == "hvm", []
         for disk in config.get("disks", ()):
-            nodes = {"params": disk["pdev_path"], "script": f"/etc/xen/scripts/{disk['script']}", "dev": disk["vdev"]}
+            script = f"/etc/xen/scripts/{disk.get('script', 'block')}"
+            nodes = {"params": disk["pdev_path"], "script": script, "dev": disk["vdev"]}
             backend = self._add_device(domid, "vbd", 51712, {"type": "phy", "mode": "w", **nodes})
-            if self._block_script("add", backend):
+            if "script" not in disk:  # Linux's defaults
+                self.write(f"/local/domain/0/{backend}", {"physical-device": "7:0", "feature-persistent": 1})
+                self.write(f"/local/domain/{domid}/device/vbd/51712", {"feature-persistent": 1})
+            elif self._block_script("add", backend):
                 self.destroy(domid)
                 sys.exit("unable to add disk devices")
             arguments += ["-drive", f"file={self.read(f'/{backend}/physical-device-path')},if=none,id=disk0,format=raw"]
@@ -176,16 +193,19 @@ class Toolstack:
 
 def parse(text: str) -> str:
     """Return libxl's JSON for an xl configuration that is also valid TOML. An HVM guest is always a virtio guest."""
-    given = tomllib.loads(text)
+    given = {"type": "pv", "uuid": str(uuid4()), **tomllib.loads(text)}
+    specs = [_POSITIONAL.sub(r"format=raw,vdev=\2,target=\1", line) for line in given.get("disk", ())]
     disks, vifs = (
-        [dict(item.split("=") for item in line.split(",")) for line in given.get(key, ())] for key in ("disk", "vif")
+        [dict(item.split("=") for item in line.split(",") if item != "access=rw") for line in lines]
+        for lines in (specs, given.get("vif", ()))
     )
     changes = {
-        **{f"c_info/{key}": given[key] for key in ("name", "uuid")},
-        **{f"b_info/{key}_memkb": given["memory"] << 10 for key in ("max", "target")},
-        "b_info/max_vcpus": given["vcpus"],
+        **{f"c_info/{key}": given[key] for key in ("name", "uuid", "type")},
+        **{f"b_info/{key}_memkb": int(given["memory"]) << 10 for key in ("max", "target")},
+        **({"b_info/kernel": given["kernel"], "b_info/bootloader": None} if "kernel" in given else {}),
+        "b_info/max_vcpus": int(given["vcpus"]),
         "b_info/cpuid": {"cpuid": [*map(cpus.parse_mask, given["cpuid"])], "msr": []} if "cpuid" in given else {},
-        "b_info/avail_vcpus": [*range(given["vcpus"])],
+        "b_info/avail_vcpus": [*range(int(given["vcpus"]))],
         "disks": [{"pdev_path": disk.pop("target"), **disk, "readwrite": 1} for disk in disks],
         "nics": [{"devid": 0, **vif} for vif in vifs],
     }

@@ -81,15 +81,17 @@ def assert_not_started(local: LocalHost, info: DomainInfo, patch: pytest.MonkeyP
     """Check a boot, `configure`, the readiness check, and `protect` on the standby and on the owner."""
     for spec in (GuestSpec(info=info), GuestSpec(info=guest(), change=Change(info, HOST.id))):
         assert REFUSAL in str(local.execute(a.BootGuest(UUID, spec)))
-    patch.setattr(config_file, "_parse", lambda text, _: text)
+    patch.setattr(config_file, "parse", lambda text, _: text)
     patch.setattr(config_file, "_require_supported", Mock())
     assert REFUSAL in reply(local, requests.Redefine(GuestSpec(info=guest()), Edit(xl_config=info.restore_config)))
     assert REFUSAL in str(ReadinessCheck(SecondaryOptions(), local.hypervisor, list).problem(info))
     assert REFUSAL in reply(local, requests.PrepareStandby(GuestSpec(info=info), PEER, {}))
+    assert REFUSAL in reply(local, requests.CheckStandby(GuestSpec(info=info), PEER, {}))
     patch.setattr(local.hypervisor, "guests", lambda: {UUID: LocalGuest(DomainState.RUNNING, info)})
     patch.setattr(local, "_description", lambda info: info)
-    patch.setattr("checkpointd.cluster.local.admission.require_protectable", Mock())
-    assert REFUSAL in reply(local, requests.DescribeGuest("web"))
+    patch.setattr("checkpointd.cluster.local.admission.run_checks", lambda _: [])
+    patch.setattr("checkpointd.cluster.local.admission.gather_local", lambda _: (None, None))
+    assert REFUSAL in reply(local, requests.PlanConversion(UUID, (), virtio=False))
 
 
 @pytest.mark.parametrize("name", ["etc/web.sh", "images/../etc/web.sh", "images/link/web.sh"])

@@ -259,11 +259,11 @@ def test_peer_that_cannot_announce_is_a_warning() -> None:
 
 
 def test_unsafe_options_turn_device_refusals_into_warnings() -> None:
-    assert "--unsafe-disk" in is_refused(with_guest(devices=(disk(writable=True),)), "disk", UnsupportedGuestError).hint
+    assert "--unsafe" not in is_refused(with_guest(devices=(disk(writable=True),)), "disk", UnsupportedGuestError).hint
     unbufferable = {"vif4.0": Problem("redirect-unsupported", "a module is missing", "load it")}
     result = is_refused(with_guest(devices=(disk(), VIF), obstacles=unbufferable), "output", UnsupportedGuestError)
     assert "a module is missing" in result.message
-    assert result.hint.startswith("load it Alternatively, accept the risk with --unsafe-output")
+    assert result.hint == "load it"
     allowed = with_guest(
         replace(NOTHING, disk=True, output=True), devices=(disk(writable=True), VIF), obstacles=unbufferable
     )

@@ -141,7 +141,7 @@ def test_console_is_accepted() -> None:
 
 
 def test_writable_disk_is_refused_with_hint() -> None:
-    with pytest.raises(HypervisorError, match=r"xvda .*writable.*read-only.*--unsafe-disk"):
+    with pytest.raises(HypervisorError, match=r"xvda .*writable.*read-only"):
         require_supported(found(disk()), NOTHING, {})
 
 
@@ -244,7 +244,7 @@ def test_bufferable_vif_is_accepted() -> None:
 )
 def test_unbufferable_vif_is_refused_or_listed_as_risk(nodes: dict[str, str], why: str) -> None:
     obstacles = {"vif4.0": MODULE} if nodes is VIF else {}
-    with pytest.raises(HypervisorError, match=rf"vif0 .*{why}.*--unsafe-output"):
+    with pytest.raises(HypervisorError, match=rf"vif0 .*{why}"):
         require_supported(found(nodes), NOTHING, obstacles)
     (shown,) = require_supported(found(nodes), UnsafeOptions(disk=False, output=True, untested=False), obstacles)
     assert "vif0" in shown.message

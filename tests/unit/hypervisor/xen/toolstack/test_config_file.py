@@ -48,7 +48,7 @@ class Owner:
         patch.setattr(requirements, "missing", lambda _: self.missing)
         patch.setattr(xl, "run", lambda *_, **__: json.dumps(self.parsed))
         patch.setattr(config_file, "DIRECTORY", directory)
-        patch.setattr(config_file, "_parse", config_file._parse.__wrapped__)
+        patch.setattr(config_file, "parse", config_file.parse.__wrapped__)
 
     def disk(self, vdev: str, name: str) -> dict[str, Any]:
         path = str(self.directory / name)

@@ -1,0 +1,222 @@
+"""Restarts a guest that is not in a cluster yet with a configuration that allows its protection.
+
+The guest's file and its autostart change only once the new domain is up. Until then, `xl create` and a reboot of the
+host start the guest as it was.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import os
+import shlex
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from checkpointd.devices.block import dm
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
+from checkpointd.hypervisor.xen.core.lib import lib
+from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
+from checkpointd.hypervisor.xen.toolstack import autostart, config_diff, config_file, conversion, lifecycle
+from checkpointd.util import atomic
+from checkpointd.util.cpu_policy import CpuPolicy, cpuid_setting
+from checkpointd.util.definition import Conversion, Edit
+from checkpointd.util.errors import HypervisorError, StateError, UnsupportedGuestError, UsageError
+from checkpointd.util.fs import open_fd, text_or_empty
+
+log = logging.getLogger(__name__)
+
+INTERFACES: Final = Path("/sys/class/net")
+POLL: Final = 0.25  # s
+GRACE: Final = 60.0  # s for the shutdown of a guest that has not come up. It may run, and only lack its network
+
+
+def plan(
+    hypervisor: Hypervisor, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+) -> Conversion:
+    """See Hypervisor.plan_conversion()."""
+    running, file = json.loads(info.restore_config), config_file.find(info)
+    restart |= virtio and not is_virtio(running)
+    if file is None:
+        if restart:
+            raise UsageError(
+                f"{info.name} needs changes, and no file {config_file.DIRECTORY}/*.cfg has its name. Put its xl "
+                "configuration there."
+            )
+        return Conversion(info, advice=_advice(info.name, running))
+    (path, text), new = file, info
+    settings: conversion.Settings = {} if "uuid" in conversion.values_in(text) else {"uuid": f'"{info.uuid}"'}
+    edits: tuple[str, ...] = ()
+    if restart:
+        parsed = config_diff.with_macs_of(info.restore_config, config_file.parse(text, info.uuid))
+        config, edits = json.loads(parsed), config_diff.differences(info.restore_config, parsed)
+        if converts := virtio and not is_virtio(config):
+            _require_bootable(info.name, config)
+        if lifecycle.decide(info.restore_config, lib.XEN_SHUTDOWN_POWEROFF).action != lifecycle.ShutdownAction.DESTROY:
+            raise UnsupportedGuestError(f"{info.name} has on_poweroff set. Remove that, and restart the guest with xl.")
+        settings |= conversion.needed(text, config, virtio=converts)
+        # The CPU of a PV domain is another one than Xen offers to the other types.
+        cpu = replace(info.host_cpu, leaves=info.host_cpu.native) if running["c_info"]["type"] == "pv" else info.cpu
+        if not all(cpu.fits(host) for host in cpus if host.vendor == cpu.vendor):
+            settings["cpuid"] = cpuid_setting(cpu, (info.host_cpu, *cpus), parsed).removeprefix("cpuid=")
+            cpu = replace(cpu, features=(0,), leaves=(0,) * len(cpu.leaves), arch_caps=0)  # only the vendor matters now
+        new = hypervisor.redefine(info, Edit(xl_config=conversion.edit(text, settings))).info
+        new = new.requiring(cpu, new.emulator, host_cpu=info.host_cpu)
+    changes = [f"{path}: set {name} = {value}" for name, value in settings.items() if value]
+    if removed := [name for name, value in settings.items() if not value]:
+        changes.append(f"{path}: remove {', '.join(removed)}")
+    changes += [f"{path}: apply the earlier edit of {each}" for each in edits]
+    changes += [f"{link}: remove it, because the agents boot the guest" for link in filter(None, [_autostart(info)])]
+    if restart and not changes:
+        changes.append(f"{path}: only restart the guest")
+    text = conversion.edit(text, settings) if settings else ""
+    return Conversion(new, tuple(changes), restart, str(path), text, _advice(info.name, running))
+
+
+def _first_sector(config: Mapping[str, Any]) -> bytes:
+    """Return what the guest has last written to the start of its boot disk; b"": that cannot be read."""
+    with suppress(OSError), open_fd((conversion.boot_disk(config) or {}).get("pdev_path", ""), os.O_RDONLY) as fd:
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)  # the guest's writes bypass dom0's page cache
+        return os.read(fd, dm.SECTOR)
+    return b""
+
+
+def _require_bootable(name: str, config: Mapping[str, Any]) -> None:
+    sector = _first_sector(config)
+    for obstacle in conversion.virtio_obstacles(config, sector):
+        raise UnsupportedGuestError(f"{name} cannot boot with virtio: {obstacle}. Omit --virtio ({GUEST_TYPES_PAGE}).")
+    if not conversion.has_boot_loader(config, sector):
+        raise UnsupportedGuestError(f"{name} has no GRUB for a BIOS. First run {conversion.PREPARE} in the guest.")
+
+
+def _advice(name: str, config: Mapping[str, Any]) -> str:
+    """Return Conversion.advice."""
+    if is_virtio(config):
+        return ""
+    for obstacle in conversion.virtio_obstacles(config, _first_sector(config)):
+        return f"{'HVM' if config['c_info']['type'] == 'hvm' else 'PVH'}. It cannot boot with virtio: {obstacle}."
+    return (
+        f"virtio, which has the lowest latency. Run {conversion.PREPARE} in the guest, and then `checkpointd protect "
+        f"{shlex.quote(name)} --restart --virtio`."
+    )
+
+
+def _autostart(info: DomainInfo) -> Path | None:
+    """Return the file from which xendomains creates the guest."""
+    directory = config_file.DIRECTORY / "auto"
+    found = autostart.starts_at_boot(info.uuid, info.name, [directory])
+    return found if found and found.parent == directory else None
+
+
+def store(info: DomainInfo, planned: Conversion) -> str:
+    """Write the guest's file, and end its autostart. Return the path of the former file; "": it is unchanged. Raises
+    StateError.
+    """
+
+    def unused(path: Path) -> Path:
+        names = (path.with_name(f"{path.name}.orig{number or ''}") for number in itertools.count())
+        return next(each for each in names if not os.path.lexists(each))
+
+    def content(fd: int) -> bytes:
+        os.fchmod(fd, path.stat().st_mode)
+        return planned.text.encode()
+
+    path, backup = Path(planned.file).resolve(), ""
+    try:
+        if planned.text:
+            os.link(path, backup := str(unused(path)))
+            atomic.put(path.parent, path.name, content)
+        while link := _autostart(info):
+            if not link.is_symlink():
+                os.link(link, unused(config_file.DIRECTORY / link.name))
+            atomic.remove(link.parent, link.name)
+    except OSError as error:
+        raise StateError(
+            f"{info.name} runs, but its files were not updated: {error}. Make the changes above by hand, and repeat "
+            "this command."
+        ) from error
+    return backup
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """One restart. The methods raise HypervisorError."""
+
+    hypervisor: Hypervisor
+    old: DomainInfo  # from find()
+    timeout: float  # s for the shutdown, and again for the boot
+    interfaces: Callable[[int], Sequence[str]]  # the names in dom0 of a domain's vifs and emulated NICs
+
+    def run(self, new: DomainInfo, file: str) -> None:
+        """Shut the guest down, and boot `new`. If that does not come up, boot the old configuration, and raise."""
+        hypervisor, name, uuid = self.hypervisor, self.old.name, self.old.uuid
+        way_out = f"If `xl list` does not show it, run `xl create {shlex.quote(file)}`. That file is unchanged."
+        log.info("Restarting %s with a new configuration. %s", name, way_out)
+        hypervisor.shut_down(self.old)
+        if not self._within(self.timeout, self._is_gone):
+            raise HypervisorError(f"{name} has not shut down within {self.timeout:g} s, and may still do so. {way_out}")
+        try:
+            self._boot(new)
+        except HypervisorError as failure:
+            log.warning("%s", summary := f"{name} has not come up with the new configuration. {failure}")
+            try:
+                self._remove()
+                lifecycle.create(self.old.restore_config)
+            except HypervisorError as error:
+                raise HypervisorError(f"{summary} Its old one has failed too. {error} {way_out}") from error
+            raise HypervisorError(f"{summary} It was booted with its old one, and {file} is unchanged.") from failure
+        finally:
+            with suppress(HypervisorError):  # neither domain has xl's monitor process
+                hypervisor.keep_shutdown_actions(uuid)
+
+    def _boot(self, new: DomainInfo) -> None:
+        """Boot the guest, and wait until it has sent a packet, or without a network has written to a disk.
+
+        Connected devices are no evidence: an initramfs that waits for its root has them too.
+        """
+        ports = self.interfaces(lifecycle.create(new.restore_config))
+
+        def is_up() -> bool:
+            if ended := self.hypervisor.ended(new.uuid):
+                raise HypervisorError(
+                    f"Its domain has ended ({ended[1]}). See `xl dmesg` and the logs in /var/log/xen."
+                )
+            if ports:
+                return any(int(text_or_empty(INTERFACES / each / "statistics/rx_packets") or 0) for each in ports)
+            return not new.disks or self.hypervisor.written_bytes(new) > 0
+
+        if not self._within(self.timeout, is_up):
+            raise HypervisorError(
+                f"It has {'sent no packet' if ports else 'not written to a disk'} within {self.timeout:g} s. Watch "
+                "`xl console` during the next attempt. If it only needs longer, raise --restart-timeout."
+            )
+
+    def _remove(self) -> None:
+        """End the new domain, cleanly if the guest allows that."""
+        if domain := self._domain():
+            with suppress(HypervisorError):
+                self.hypervisor.shut_down(domain)
+                self._within(min(GRACE, self.timeout), lambda: bool(self.hypervisor.ended(domain.uuid)))
+            self.hypervisor.remove(domain.uuid)
+
+    def _domain(self) -> DomainInfo | None:
+        guest = self.hypervisor.guests().get(self.old.uuid)
+        return guest.info if guest else None
+
+    def _is_gone(self) -> bool:
+        if ended := self.hypervisor.ended(self.old.uuid):
+            self.hypervisor.handle_shutdown(*ended)
+        return self._domain() is None
+
+    @staticmethod
+    def _within(seconds: float, condition: Callable[[], bool]) -> bool:
+        deadline = time.monotonic() + seconds
+        while not (is_met := condition()) and time.monotonic() < deadline:
+            time.sleep(POLL)
+        return is_met

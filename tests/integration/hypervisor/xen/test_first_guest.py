@@ -1,0 +1,226 @@
+"""`check` and `protect --restart` for a running guest as xen-tools creates it, on fake Xen hosts."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
+from tests.integration.hypervisor.xen.test_commands import Hosts, cluster, etcd  # noqa: F401 (fixtures)
+from tests.support.fakes.xen_host import cpus
+from tests.support.fakes.xen_host.cpus import NEWER, OLDER
+from tests.support.harness.files import find_files
+from tests.support.harness.processes import until
+from tests.support.rigs.xen_hosts import VOLUME, XenHost
+
+# ruff: noqa: F811 (the imported fixtures)
+
+pytestmark = pytest.mark.slow
+
+PV_GRUB, PVH_GRUB = "/usr/lib/grub-xen/grub-x86_64-xen.bin", "/usr/lib/grub-xen/grub-i386-xen_pvh.bin"
+PV = f"""\
+# Kernel + memory size
+kernel      = '{PV_GRUB}'
+vcpus       = '2'
+memory      = '4'
+disk        = [
+                  'file:{VOLUME},xvda,w',
+              ]
+name        = 'web'
+vif         = [ 'mac=00:16:3e:00:00:01,bridge=xenbr0' ]
+"""
+PVH = f"type = 'pvh'\n{PV.replace(PV_GRUB, PVH_GRUB)}"
+READY = PVH.replace(f"file:{VOLUME},xvda,w", f"format=raw,vdev=xvda,script=block-checkpointd,target={VOLUME}")
+
+
+@pytest.fixture
+def hosts(request: pytest.FixtureRequest, short_tmp_path: Path) -> Iterator[Hosts]:
+    """The parameter is the guest's file, and the CPU of the second host. xendomains starts the guest on the first."""
+    text, cpu = request.param
+    with XenHost(short_tmp_path / "a", "pvh", 1) as a, XenHost(short_tmp_path / "b", "pvh", 50, cpu) as b:
+        for host in (a, b):
+            (grub := host.directory / PVH_GRUB.lstrip("/")).parent.mkdir(parents=True)
+            grub.touch()
+        a.config = a.directory / "etc/xen/web.cfg"
+        a.config.write_text(text)
+        autostart(a).parent.mkdir()
+        autostart(a).symlink_to(a.config)
+        a.boot()
+        yield a, b
+        for log in find_files(short_tmp_path, "*.log"):
+            print(f"--- {log}\n{log.read_text()}")  # noqa: T201 (pytest shows this after a failure)
+
+
+def guest(text: str, cpu: cpus.Leaves = NEWER) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("hosts", [(text, cpu)], indirect=True, ids=[""])
+
+
+def autostart(host: XenHost) -> Path:
+    return host.directory / "etc/xen/auto/web.cfg"
+
+
+def call(host: XenHost, line: str) -> tuple[int, str]:
+    code, output = host.call(*line.split())
+    return code, " ".join(output.split())
+
+
+def domain_type(host: XenHost) -> str:
+    return str(host.toolstack.listing(host.domid)[0]["config"]["c_info"]["type"])
+
+
+def assert_files_unchanged(hosts: Hosts, text: str) -> None:
+    a, b = hosts
+    assert (a.config.read_text(), autostart(a).is_symlink()) == (text, True)
+    assert not [*a.config.parent.glob("*.orig*"), *b.directory.glob("*.img*")]
+
+
+@guest(PV, OLDER)
+def test_check_lists_all_changes_and_one_restart_makes_them(cluster: Hosts) -> None:
+    a, b = cluster
+    code, check = call(b, "check web --estimate")
+    assert code == UnsupportedGuestError.exit_code
+    changes = (
+        "set uuid",
+        'set type = "pvh"',
+        PVH_GRUB,
+        "script=block-checkpointd",
+        "set cpuid",
+        "auto/web.cfg: remove",
+    )
+    others = (
+        "protect web --restart`",
+        "b accepts the guest",
+        "best type PVH",
+        "link rate",
+        "disk writes",
+        "not counted",
+    )
+    assert [text for text in (*changes, *others) if text not in check] == []
+    assert (check.count("refused"), "--unsafe" in check) == (len(changes), False)
+    code, refusal = call(b, "protect web")
+    assert (code, "Add --restart" in refusal) == (UnsupportedGuestError.exit_code, True)
+    assert "Would restart and protect web" in b.run("protect", "web", "--restart", "--dry-run")
+    assert_files_unchanged(cluster, PV)
+    assert a.domid == 1
+
+    code, output = call(b, "protect web --restart")
+    assert (code, "web is protected by b" in output, all(text in output for text in changes)) == (0, True, True)
+    assert (a.domid, domain_type(a), autostart(a).is_symlink()) == (2, "pvh", False)
+    assert a.config.with_suffix(".cfg.orig").read_text() == PV
+    assert "differs from the definition" not in call(a, "status")[1]
+    assert not b.json("protect", "web", "--restart")["changed"]
+
+
+@guest(READY)
+def test_guest_of_the_cluster_is_converted_after_unprotect(cluster: Hosts) -> None:
+    a, b = cluster
+    a.volume.write_bytes(b"GRUB".ljust(510) + b"\x55\xaa" + a.volume.read_bytes()[512:])
+    a.run("protect", "web")
+    assert "run `checkpointd unprotect web`" in call(b, "protect web --restart --virtio")[1]
+    b.run("unprotect", "web")
+    assert "web is protected by b" in b.run("protect", "web", "--restart", "--virtio")
+    assert domain_type(a) == "hvm"
+    assert not b.json("protect", "web", "--restart", "--virtio")["changed"]
+
+
+@guest(PVH)
+def test_guest_is_sampled_as_it_is_and_converted_to_virtio_once_it_has_grub(cluster: Hosts) -> None:
+    a, _ = cluster
+    assert "no partition table" in call(a, "protect web --restart --virtio")[1]
+    volume = os.open(a.volume, os.O_WRONLY)
+    os.pwrite(volume, b"\x55\xaa", 510)
+    check = call(a, "check web --estimate")[1]
+    expected = ("dirty pages", "pause", "not counted The pages into which", "best type virtio", "--restart --virtio")
+    assert [text for text in expected if text not in check] == []
+    assert "First run checkpointd-prepare-virtio" in call(a, "protect web --restart --virtio")[1]
+    assert_files_unchanged(cluster, PVH)
+    os.pwrite(volume, b"GRUB", 384)
+    os.close(volume)
+    assert "web is protected by b" in a.run("protect", "web", "--restart", "--virtio")
+    assert (a.domid, domain_type(a)) == (2, "hvm")
+
+
+@guest(PV)
+def test_guest_that_does_not_come_up_is_booted_as_it_was(cluster: Hosts) -> None:
+    a, _ = cluster
+    before = a.toolstack.listing(a.domid)[0]["config"]
+    for fault, cause in (("pvh-hangs", "sent no packet"), ("pvh-crashes", "has ended (crash)")):
+        (a.directory / fault).touch()
+        code, output = call(a, "protect web --restart --restart-timeout 2s")
+        assert (code, cause in output, "booted with its old one" in output) == (HypervisorError.exit_code, True, True)
+        assert (a.toolstack.listing(a.domid)[0]["config"], a.xen.host_runs(a.domid)) == (before, 1)
+        assert_files_unchanged(cluster, PV)
+        (a.directory / fault).unlink()
+    assert "web is protected by b" in a.run("protect", "web", "--restart")
+
+
+@guest(PV)
+def test_agent_completes_the_restart_of_an_interrupted_command(cluster: Hosts) -> None:
+    a, b = cluster
+    (a.directory / "pvh-hangs").touch()
+    command = b.start("protect", "protect", "web", "--restart")
+    until(lambda: a.xen.host_runs(2) == 1, "the new domain")
+    command.process.send_signal(signal.SIGINT)
+    output = " ".join(b.finish(command, b.command_limit).stdout.split())
+    assert f"run `xl create {a.config}` there" in output
+    assert "a continues with the changes" in output
+    assert_files_unchanged(cluster, PV)
+    a.toolstack.send_packet(2)
+    assert "web is protected by b" in b.run("protect", "web", "--restart")
+    assert (a.domid, autostart(a).is_symlink()) == (2, False)
+
+
+def moved_away(path: Path) -> Callable[[], object]:
+    shutil.move(path, away := path.with_name("away"))
+    return lambda: shutil.move(away, path)
+
+
+def occupied(path: Path) -> Callable[[], object]:
+    path.write_bytes(b"data")
+    return path.unlink
+
+
+def drained(host: XenHost) -> Callable[[], object]:
+    host.run("drain", "b")
+    return lambda: host.run("undrain", "b")
+
+
+# Each breaks the second host, and returns the repair.
+FAULTS: dict[str, Callable[[XenHost], Callable[[], object]]] = {
+    "bridge xenbr0": lambda host: moved_away(host.directory / "sys/class/net/xenbr0/bridge"),
+    PVH_GRUB: lambda host: moved_away(host.directory / PVH_GRUB.lstrip("/")),
+    "was not created for web": lambda host: occupied(host.volume),
+    "No other host is up": drained,
+}
+
+
+@pytest.mark.parametrize("hosts", [(PV, NEWER), (READY, NEWER)], indirect=True, ids=["PV", "ready"])
+def test_check_and_dry_run_refuse_what_protect_refuses(cluster: Hosts) -> None:
+    a, b = cluster
+    text = a.config.read_text()
+    for cause, apply in FAULTS.items():
+        repair = apply(b)
+        for line in ("check web", "protect web --restart --dry-run", "protect web" + " --restart" * (text == PV)):
+            code, output = call(a, line)
+            assert (code != 0, cause in output) == (True, True), output
+        repair()
+    assert_files_unchanged(cluster, text)
+    assert a.domid == 1
+    assert call(a, "check web")[0] == (UnsupportedGuestError.exit_code if text == PV else 0)
+    a.run("protect", "web", "--restart", "--dry-run")
+    assert "web is protected by b" in a.run("protect", "web", "--restart")
+    assert (a.domid, autostart(a).is_symlink()) == (2 if text == PV else 1, False)
+
+
+@guest(PV, {**OLDER, (0x0, cpus.NONE): (0x10, 0x68747541, 0x444D4163, 0x69746E65)})
+def test_guest_is_not_restarted_for_a_standby_of_another_vendor(cluster: Hosts) -> None:
+    a, _ = cluster
+    for line in ("check web", "protect web --restart"):
+        code, output = call(a, line)
+        assert (code != 0, "another vendor" in output) == (True, True), output
+    assert a.domid == 1

@@ -1,0 +1,123 @@
+"""The edits of `protect --restart` to a guest's file."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from checkpointd.hypervisor.xen.toolstack import conversion, eligibility, xl
+from tests.support.fakes.xl_configs import xl_config
+
+MAC = "00:16:3e:00:00:02"
+XEN_TOOLS = """\
+#  Kernel + memory size
+bootloader = 'pygrub'  # was: kernel = '/boot/vmlinuz'
+memory      = '256'; maxmem = '512'
+root        = '/dev/xvda2 ro'
+disk        = [
+                  'phy:/dev/vg/web-disk,xvda2,w',  # 'root' ]
+                  'phy:/dev/vg/web-swap,xvda1,w',
+                  '/srv/xen/tools.iso,,xvdc,cdrom',
+              ]
+name        = 'web # type = "pv"'
+vif         = [ '' ]
+"""
+GRUB = b"GRUB".rjust(400).ljust(510) + b"\x55\xaa"
+NO_GRUB = bytes(510) + b"\x55\xaa"
+
+
+def disk(vdev: str, path: str = "/dev/vg/web", **changes: object) -> dict[str, object]:
+    return {"vdev": vdev, "pdev_path": path, "format": "raw", "readwrite": 1, **changes}
+
+
+def config(kind: str, *disks: dict[str, object], **build: object) -> dict[str, Any]:
+    return {
+        "c_info": {"type": kind},
+        "b_info": {"max_memkb": 1 << 18, **build},
+        "disks": [*disks],
+        "nics": [{"devid": 0, "mac": MAC}],
+    }
+
+
+def converted(text: str, parsed: dict[str, Any], *, virtio: bool = False) -> str:
+    return conversion.edit(text, conversion.needed(text, parsed, virtio=virtio))
+
+
+def test_file_of_xen_tools_keeps_its_comments_and_other_settings() -> None:
+    disks = disk("xvda2", "/dev/vg/web-disk"), disk("xvda1", "/dev/vg/web-swap"), disk("xvdc", is_cdrom=1, readwrite=0)
+    replicated = '"format=raw,vdev=xvda{},access=rw,script=block-checkpointd,target=/dev/vg/web-{}"'.format
+    assert converted(XEN_TOOLS, config("pv", *disks, target_memkb=1 << 17)).splitlines() == [
+        *XEN_TOOLS.splitlines()[:2],
+        "memory      = '256'; ",
+        "root        = '/dev/xvda2 ro'",
+        f"disk = [ {replicated(2, 'disk')}, {replicated(1, 'swap')}, '/srv/xen/tools.iso,,xvdc,cdrom' ]",
+        "name        = 'web # type = \"pv\"'",
+        f"vif = [ 'mac={MAC}' ]",
+        'type = "pvh"',
+    ]
+
+
+def test_edit_replaces_every_assignment_of_a_setting() -> None:
+    text = "extra = 'a'\nextra += ' b'\ntype='pv'\ntype='pv'"
+    assert conversion.values_in(conversion.edit(text, {"extra": None, "type": '"hvm"'})) == {"type": '"hvm"'}
+
+
+@pytest.mark.parametrize("changes", [{"format": "qcow2"}, {"script": "block-drbd"}, {"backend_domname": "storage"}])
+def test_disk_that_cannot_be_replicated_is_not_declared_raw(changes: dict[str, Any]) -> None:
+    assert not conversion.needed("disk = ['any']", config("pvh", disk("xvda", **changes)), virtio=False)
+
+
+def test_virtio_guest_gets_names_and_models_that_reach_qemu() -> None:
+    text = f"builder='hvm'\nusbdevice='tablet'\nvif=['mac={MAC}, model=e1000,type=ioemu']\ndisk=['a', 'b', 'c']"
+    parsed = config("hvm", disk("hda"), disk("xvde"), disk("xvdb", readwrite=0))
+    values = conversion.values_in(converted(text, parsed, virtio=True))
+    assert not {"builder", "usbdevice"} & values.keys()
+    assert values["vif"] == f"[ 'mac={MAC},model=virtio-net' ]"
+    assert [each.split(",")[1] for each in json.loads(values["disk"])] == ["vdev=hda", "vdev=sde", "vdev=sdb"]
+
+
+@pytest.mark.parametrize(
+    ("kernel", "setting"),
+    [
+        ("/usr/lib/grub-xen/grub-x86_64-xen.bin", 'kernel="/usr/lib/grub-xen/grub-i386-xen_pvh.bin"'),
+        ("/usr/local/lib/grub-xen/grub-i386-xen.bin", 'kernel="/usr/local/lib/grub-xen/grub-i386-xen_pvh.bin"'),
+        ("/usr/lib/xen-4.17/boot/pvgrub64.bin", 'kernel="/usr/lib/grub-xen/grub-i386-xen_pvh.bin"'),
+        ("/usr/lib/xen/boot/pv-grub-x86_64.gz", 'bootloader="pygrub"'),
+    ],
+)
+@pytest.mark.parametrize("kind", ["pv", "pvh"])
+def test_grub_for_pv_is_replaced_in_the_advice_and_in_the_file(kind: str, kernel: str, setting: str) -> None:
+    changes = {"c_info/type": kind, "b_info/kernel": kernel}
+    (problem,) = eligibility.problems(xl.XlConfig.of(xl_config("pvh", changes)))
+    assert setting in problem.hint
+    values = conversion.values_in(converted(f"type='{kind}'; kernel='{kernel}'", config(kind, kernel=kernel)))
+    assert [f"{name}={value}" for name, value in values.items() if name != "type"] == [setting]
+
+
+def test_shim_keeps_the_grub_for_pv() -> None:
+    changes = {"b_info/kernel": "/usr/lib/grub-xen/grub-x86_64-xen.bin", "b_info/type.pvh": {"pvshim": "True"}}
+    assert not eligibility.problems(xl.XlConfig.of(xl_config("pvh", changes)))
+
+
+@pytest.mark.parametrize(
+    ("parsed", "sector", "obstacle"),
+    [
+        (config("pv", disk("xvda2"), disk("xvda1")), GRUB, "partitions as disks (xvda1, xvda2)"),
+        (config("pvh", disk("xvdb"), disk("xvda")), bytes(512), "xvda has no partition table"),
+        (config("pvh"), b"", "network"),
+        (config("pvh", disk("xvda"), cmdline="root=/dev/nfs nfsroot=192.0.2.9:/web"), GRUB, "network"),
+        (config("hvm", disk("xvda"), **{"type.hvm": {"boot": "nc"}}), GRUB, "network"),
+        (config("hvm", disk("xvda"), **{"type.hvm": {"bios": "ovmf"}}), NO_GRUB, "UEFI"),
+    ],
+)
+def test_guest_that_cannot_boot_with_virtio_is_detected(parsed: dict[str, Any], sector: bytes, obstacle: str) -> None:
+    (found,) = conversion.virtio_obstacles(parsed, sector)
+    assert obstacle in found
+
+
+def test_only_a_guest_that_already_uses_a_bios_needs_no_grub() -> None:
+    guests = config("hvm"), config("hvm", kernel="/srv/xen/vmlinuz"), config("pvh")
+    assert [conversion.has_boot_loader(each, NO_GRUB) for each in guests] == [True, False, False]
+    assert all(conversion.has_boot_loader(each, GRUB) for each in guests)
