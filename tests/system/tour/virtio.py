@@ -94,14 +94,13 @@ def start_second_vcpu(site: Site) -> None:
 
 
 def prepare(site: Site) -> None:
-    site.guest(f"cat >/etc/systemd/network/10-enX0.link <<END\n{from_guide('PermanentMACAddress')}\nEND")
-    for commands in from_guide("grub-install").split("\n\n"):
-        site.guest(commands)
+    commands = from_guide("checkpointd-prepare-virtio").strip().replace("@web", f"@{ADDRESS}")
+    site.a.run(commands, "The guest is prepared")
 
 
 @step(after=protect)
 def virtio_prepare(site: Site) -> None:
-    """The guide's commands, as printed, install GRUB and the drivers in the protected guest."""
+    """The guide's script, run as printed, installs GRUB and the drivers in the protected guest."""
     with site.a.stays_protected():
         prepare(site)
 
