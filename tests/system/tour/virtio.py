@@ -81,9 +81,8 @@ def check_audited_light_epochs(site: Site) -> None:
     until(lambda: site.client.wait(2, LIMIT) and count_epochs(site.a)[AUDITS], "an audit of the light epochs")
 
 
-def restart(site: Site, config: str) -> None:
-    """Restart the guest with this configuration. It must get light epochs, and pass their audit."""
-    reconfigure(site, config)
+def check_restart(site: Site) -> None:
+    """The restarted guest must get light epochs, and pass their audit."""
     if site.build.cpus > 1:
         start_second_vcpu(site)
     check_audited_light_epochs(site)
@@ -107,8 +106,12 @@ def virtio_prepare(site: Site) -> None:
 
 @step(after=virtio_prepare)
 def virtio_convert(site: Site) -> None:
-    """`configure` restarts it as a virtio guest, which boots with GRUB. Its light epochs pass an audit."""
-    restart(site, VIRTIO)
+    """`protect --restart --virtio` restarts it as a virtio guest, with GRUB. Its light epochs pass an audit."""
+    site.a.checkpointd("unprotect web")
+    site.a.run(f"sed -i 's/vcpus = 1/vcpus = 2/' {FILE}")  # as in VIRTIO
+    site.a.run(from_guide("--restart --virtio").strip().splitlines()[0], "web is protected by b")
+    site.served_by(site.a, booted=True)
+    check_restart(site)
     site.a.checkpointd("check web", r"HVM with virtio devices\.\s+Xen\s+stops\s+it")
     site.guest("cat /proc/cmdline; findmnt /", "(?s)BOOT_IMAGE.*xen_nopv.*/dev/sda1")
 
@@ -224,7 +227,8 @@ def device_model_renewed(site: Site) -> None:
 def dm_restrict(site: Site) -> None:
     """A virtio guest with `dm_restrict` gets light epochs, and fails over."""
     in_parallel(lambda host: host.run("useradd --system --uid 131072 xen-qemuuser-range-base"), site.a, site.b)
-    restart(site, f"{VIRTIO}dm_restrict = 1\n")
+    reconfigure(site, f"{VIRTIO}dm_restrict = 1\n")
+    check_restart(site)
     fail_over(site, site.a, site.b)
 
 
