@@ -9,8 +9,8 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Hashable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -60,7 +60,10 @@ from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.switchover_client import Handover, retain_memory
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put_volatile
+from checkpointd.util.check_result import CheckResult, refused
 from checkpointd.util.clock import MONOTONIC, Clock
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -69,6 +72,7 @@ from checkpointd.util.errors import (
     HypervisorError,
     NoSuchDomainError,
     OwnershipError,
+    RefusedError,
     StateError,
     UsageError,
     problem_of,
@@ -89,6 +93,7 @@ START_TIMEOUT: Final = 10.0  # s to wait for a new engine's control socket; afte
 START_POLL: Final = 0.02  # s; a daemon's registration raises no event
 DETACH_GRACE: Final = 10.0  # s for an engine to undo its changes to the domain and exit, before it is killed
 RETAIN_WAIT: Final = 3.0  # s that one action waits for memory to be retained, so that it is not reported as overdue
+PLAN_WAIT: Final = 10.0  # s for another command's check of the same guest; only a restart takes longer
 RESTART_DELAY: Final = 1.0  # s between two starts of a secondary that keeps exiting
 CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirements is not repeated
 BOOT_MEMORY: Final = 1.1  # times a guest's memory; includes Xen's overhead, and the video memory of a small guest
@@ -215,12 +220,14 @@ class LocalHost:
         self._copies = final_disks.CopyMonitor(self.records, STATUS_TIMEOUT * timeout_factor, wake, self._now)
         self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
+        self._cpu: CpuPolicy | None = None  # it changes only when the host reboots
         self._drifts: dict[Service, tuple[DaemonEntry, Mapping[str, str], Drift]] = {}  # the last results of _drift()
         self._restartable: DaemonEntry | None = None  # the secondary, unless a failover may need it; as last observed
         self._starting = threading.Lock()  # protects the next two
         self._secondary_stopped: DaemonEntry | None = None  # the last one that was sent SIGTERM
         self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
         self._volume_check = VolumeCheck(timeout_factor)
+        self._conversions: dict[str, threading.Lock] = {}  # by UUID
         self._preparing = threading.Lock()  # protects the next one, and the volumes
         self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
         self._retained: Mapping[str, int] = {}  # SecondaryStatus.retained_bytes, as last observed
@@ -290,6 +297,7 @@ class LocalHost:
             poweroff_announced=poweroff.is_announced(self._run_dir),
             powering_off=poweroff.has_begun(self._run_dir),
             free_memory=(free_memory + sum(daemons.retained.values())) // MEMORY_STEP * MEMORY_STEP,
+            cpu=str(self._cpu) if self._cpu and self._cpu.features else "",
             guests=guests,
             state_problem=daemons.state_problem,
             other_guests=tuple(sorted(info.name for info in running if info.uuid not in covered)),
@@ -327,6 +335,8 @@ class LocalHost:
             self._hypervisor_error = str(error)
             return None, 0
         self._hypervisor_error = ""
+        with suppress(HypervisorError):
+            self._cpu = self._cpu or self.hypervisor.capacity().cpu
         return found
 
     def _guest_report(
@@ -615,19 +625,19 @@ class LocalHost:
     def _claim_without_memory(self, action: a.ClaimWithoutMemory) -> None:
         from checkpointd.cluster.local import replica_claim  # imported late, because an idle agent does not need it
 
-        info = _as_remote(action.spec.info)
+        info = _as_remote(action.spec.info).for_boot()
         readiness = self._readiness()
         check = readiness.problem_without_blocking if action.required_epoch is None else readiness.problem
         if problem := self._check_uplinks(info) or check(info):
             raise HypervisorError(f"{info.name} cannot boot here, so it is left to its owner. {problem}")
         replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch or 0)
 
-    def _readiness(self) -> ReadinessCheck:
+    def _readiness(self, other_cpus: Sequence[CpuPolicy] = ()) -> ReadinessCheck:
         """Raises UsageError."""
         from checkpointd.secondary.guest.readiness import ReadinessCheck  # late, because an idle agent does not need it
 
         options = self._secondary_configuration()
-        return ReadinessCheck(options, self.hypervisor, self._replicas.values, lambda: self._retained)
+        return ReadinessCheck(options, self.hypervisor, self._replicas.values, lambda: self._retained, other_cpus)
 
     def _begin_term(self, uuid: str, record: TermRecord) -> None:
         """Delete the end of the guest's last domain if a new record makes it obsolete. It would stop the guest
@@ -800,17 +810,19 @@ class LocalHost:
         """See requests.SparseDisks."""
         return volumes.sparse_disks(self.hypervisor, info)
 
-    def prepare_standby(self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int] = {}) -> Problem | None:
+    def prepare_standby(
+        self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int] = {}, other_cpus: Sequence[CpuPolicy] = ()
+    ) -> Problem | None:
         """Check that this host can be the standby of a guest that runs on `owner`, and provide its volumes. Returns the
-        refusal, after which nothing has changed. `sparse`: the owner's sparse_disks().
+        refusal, after which nothing has changed. `sparse`: the owner's sparse_disks(). `other_cpus`: of all peers.
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
-        info = _as_remote(spec.info)
+        info = _as_remote(spec.info.for_boot() if spec.desired is Desired.STOPPED else spec.info)
         try:
             if problem := self._check_vacant(info, owner) or self._check_uplinks(info):
                 return problem
-            readiness = self._readiness()
+            readiness = self._readiness(other_cpus)
             # A split brain precedes the probe of the volumes, during which `discard` would find them in use.
             if problem := readiness.problem_without_blocking(info) or self.records.load(info.uuid).conflict:
                 return problem
@@ -827,6 +839,21 @@ class LocalHost:
         except CheckpointdError as error:
             return problem_of(error)
         return None
+
+    def check_standby(
+        self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int], other_cpus: Sequence[CpuPolicy]
+    ) -> list[CheckResult]:
+        """Apply the rules of prepare_standby(), and change nothing. Raises CheckpointdError."""
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
+
+        info, readiness = _as_remote(spec.info), self._readiness(other_cpus)
+        problem = self._check_vacant(info, owner) or self.records.load(info.uuid).conflict
+        problems = self._check_uplinks(info), problem or self._volume_check.problem(self.hypervisor, info)
+        results = [refused("peer", each.code, each.message, each.hint, RefusedError) for each in problems if each]
+        if problems[1]:
+            return results
+        with self._preparing:
+            return results + admission.try_out(info, sparse, self.hypervisor, self.records, readiness, self.name)
 
     def _volumes(self, info: DomainInfo) -> Hashable:
         """Return a value that changes with the guest's volumes, their entries in its record, and any consent."""
@@ -859,25 +886,48 @@ class LocalHost:
 
     def describe_guest(self, name: str) -> DomainInfo:
         """Return the description of a local guest, by its name, domain ID or UUID. Raises NoSuchDomainError, and
-        UnsupportedGuestError or DomainBusyError if the guest is not in the cluster yet and cannot join it.
+        DomainBusyError if a primary protects it outside the cluster.
         """
-        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
-
         domains = [guest.info for guest in self.hypervisor.guests().values() if guest.info]
         found = selector.select(name, domains)
         if found is None:
             names = ", ".join(info.name for info in domains) or "none"
             raise NoSuchDomainError(f"{name} is not running on {self._host.name}. Its guests: {names}.")
-        if self.records.load(found.uuid).arbiter is ArbiterKind.PAIR:
-            if entry := self._daemon(Service(found.uuid)):
-                raise DomainBusyError(
-                    f"A primary (pid {entry.pid}) protects {found.name} outside the cluster, so nothing was changed. "
-                    f"Stop it: `systemctl disable --now {Service(found.uuid).unit}`."
-                )
-            admission.require_protectable(found, os.environ | variables(self._common))
-        info = self._description(found)
-        self.hypervisor.require_allowed(info)  # the next boot here is from the spec
-        return info
+        if self.records.load(found.uuid).arbiter is ArbiterKind.PAIR and (entry := self._daemon(Service(found.uuid))):
+            raise DomainBusyError(
+                f"A primary (pid {entry.pid}) protects {found.name} outside the cluster, so nothing was changed. "
+                f"Stop it: `systemctl disable --now {Service(found.uuid).unit}`."
+            )
+        return self._description(found)
+
+    def plan_conversion(self, request: requests.PlanConversion, cpus: Mapping[str, CpuPolicy]) -> Conversion:
+        """See requests.PlanConversion. `cpus`: of the hosts, by their IDs. Raises CheckpointdError."""
+        with self._converting(request, cpus) as (_, planned):
+            return planned
+
+    def convert(self, request: requests.Convert, cpus: Mapping[str, CpuPolicy]) -> str:
+        """See requests.Convert, and plan_conversion()."""
+        with self._converting(request.plan, cpus) as (info, planned):
+            if planned.refusals or planned.changes != request.changes:
+                raise UsageError(f"{info.name} or its file has just changed, so it was not restarted. Retry.")
+            return self.hypervisor.convert(info, planned, request.timeout_ns / 1e9)
+
+    @contextmanager
+    def _converting(
+        self, request: requests.PlanConversion, cpus: Mapping[str, CpuPolicy]
+    ) -> Iterator[tuple[DomainInfo, Conversion]]:
+        """Provide a guest and its plan. No other command can add it to the cluster during the block."""
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
+
+        if not (lock := self._conversions.setdefault(request.uuid, threading.Lock())).acquire(timeout=PLAN_WAIT):
+            raise DomainBusyError("An earlier `protect --restart` is still restarting the guest. Retry afterwards.")
+        try:
+            info = self.describe_guest(request.uuid)
+            if self.records.load(info.uuid).arbiter is ArbiterKind.CLUSTER:
+                raise DomainBusyError(f"{info.name} is in the cluster, or is just leaving it. Retry.")
+            yield info, admission.plan(self.hypervisor, info, request, cpus, os.environ | variables(self._common))
+        finally:
+            lock.release()
 
     def check_options(self, uuid: str, options: Mapping[str, str]) -> None:
         """Raise CheckpointdError if the guest has a primary here that would refuse these options of its spec."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import uuid as uuids
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -33,10 +33,11 @@ from checkpointd.hypervisor.base import (
 from checkpointd.hypervisor.capacity import available_memory, mappable
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.hypervisor.xen import inspection, preflight, tested_releases
+from checkpointd.hypervisor.xen import restart as restarts
 from checkpointd.hypervisor.xen.core import libraries, migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.devices import device_model, disk_config, virtio, virtio_config
-from checkpointd.hypervisor.xen.devices.attached import described_devices
+from checkpointd.hypervisor.xen.devices.attached import described_devices, devices_of, interfaces_of
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.drill.copy import XenDrills
 from checkpointd.hypervisor.xen.drill.state import CopyState
@@ -65,7 +66,8 @@ from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.util.check_result import CheckResult
-from checkpointd.util.definition import Definition, Edit
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.definition import Conversion, Definition, Edit
 from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -184,7 +186,7 @@ class XenHypervisor:
             self._refuse(info, late=bool(late))
             self._require_evidence()
             return XenDomain(
-                info,
+                self.with_requirements(info),
                 self._libs,
                 self._run_dir,
                 lock,
@@ -211,7 +213,12 @@ class XenHypervisor:
 
     def written_bytes(self, info: DomainInfo) -> int:
         try:
-            return sum(dm.written_bytes(dm.device_name(info.uuid, disk)) for disk in info.disks)
+            with closing(Xenstore(self._libs)) as store:
+                others = [each.backend for each in devices_of(store, info.domid) if each.writable and not each.ours]
+                nodes = [store.read(f"{backend}/physical-device") for backend in others]  # MAJOR:MINOR, hexadecimal
+            devices = [(int(node.split(":")[0], 16), int(node.split(":")[1], 16)) for node in nodes if node]
+            devices += [dm.number(dm.device_name(info.uuid, disk)) for disk in info.disks]
+            return sum(map(dm.written_bytes, devices))
         except OSError as error:
             raise HypervisorError(
                 f"Cannot count the disk writes of domain {info.domid}: {error}. Check `dmsetup ls --tree`."
@@ -311,6 +318,20 @@ class XenHypervisor:
             raise HypervisorError(f"The file requires {', '.join(absent)}. Provide that, or correct the file.")
         return new
 
+    def plan_conversion(
+        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+    ) -> Conversion:
+        return restarts.plan(self, info, cpus, restart=restart, virtio=virtio)
+
+    def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
+        def interfaces(domid: int) -> list[str]:
+            with closing(Xenstore(self._libs)) as store:
+                return [*interfaces_of(store, domid)]
+
+        if planned.restarts and planned.info:
+            restarts.Restart(self, info, timeout, interfaces).run(planned.info, planned.file)
+        return restarts.store(info, planned)
+
     def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
         return config_file.edited(guests)
 
@@ -389,12 +410,13 @@ class XenHypervisor:
         return host.adopt_orphans({info.uuid for info in found if info.name.endswith(suffixes)})
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
-        cpu = inspection.inspect_domain(info.domid, engine_attached=True).cpu  # the dirty log is not probed
-        if xl.XlConfig.of(info.restore_config).kind != "hvm":
-            return info.requiring(cpu, None)
-        # The process is not newer than the installed program, unless the package was downgraded.
-        version = device_model.running_version(_monitor_of(info)) or self.emulator_version()
-        return info.requiring(cpu, version, same_series=device_model.has_unversioned_machine(info.restore_config))
+        found = inspection.inspect_domain(info.domid, engine_attached=True)  # the dirty log is not probed
+        config, version, same_series = info.restore_config, None, False
+        if xl.XlConfig.of(config).kind == "hvm":
+            # The process is not newer than the installed program, unless the package was downgraded.
+            version = device_model.running_version(_monitor_of(info)) or self.emulator_version(config)
+            same_series = device_model.has_unversioned_machine(config)
+        return info.requiring(found.cpu, version, same_series=same_series, host_cpu=found.host_cpu)
 
     def capacity(self) -> Capacity:
         host = inspection.inspect_host()  # first, so that a domain that grows meanwhile is not counted twice
@@ -412,8 +434,8 @@ class XenHypervisor:
             domains=domains,
         )
 
-    def emulator_version(self) -> str:
-        return requirements.device_model_version()
+    def emulator_version(self, config: str) -> str:
+        return requirements.device_model_version(config)
 
     def check_can_restore(self, config: str) -> Problem | None:
         return requirements.check_can_restore(config)
