@@ -1,4 +1,4 @@
-"""Checks of a guest's network output, from outside both hosts (lab/switch.py, tests/system/xen/guest/serve.c)."""
+"""Checks of a guest's network output, from outside both hosts (lab/switch.py, deploy/hardware_test/guest/serve.c)."""
 
 from __future__ import annotations
 

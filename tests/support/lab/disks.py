@@ -1,4 +1,4 @@
-"""A lab guest that writes to a replicated disk and checks it against its memory (tests/system/xen/guest/store.c)."""
+"""A lab guest that writes to a replicated disk and checks it against its memory (deploy/hardware_test/guest/store.c)."""
 
 from __future__ import annotations
 

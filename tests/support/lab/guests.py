@@ -1,4 +1,4 @@
-"""The lab's guests: their xl configurations, and parsers for their console output (tests/system/xen/guest/work.c)."""
+"""The lab's guests: their xl configurations, and parsers for their console output (deploy/hardware_test/guest/work.c)."""
 
 from __future__ import annotations
 

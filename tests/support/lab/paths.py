@@ -14,7 +14,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[2]  # the checkout
 DOM0_FILES = HERE / "dom0"  # part of the image
 TOOLS = HERE / "tools"  # installed into running hosts
-GUEST_FILES = ROOT / "tests/system/xen/guest"
+GUEST_FILES = ROOT / "deploy/hardware_test/guest"
 MANUAL = ROOT / "docs/guide/install.md"  # the lab installs the packages that this document lists
 ENVIRONMENT = "CHECKPOINTD_LAB_DIR"
 

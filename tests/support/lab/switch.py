@@ -40,7 +40,7 @@ CLONE_NEWNET = 0x40000000  # linux/sched.h
 TUNSETIFF = 0x400454CA  # linux/if_tun.h, as the next two
 IFF_TAP, IFF_NO_PI = 0x0002, 0x1000
 RARP = b"\x80\x35"  # the EtherType of a MAC address announcement
-_BEACON = re.compile(rb"beacon(.{4})", re.DOTALL)  # tests/system/xen/guest/serve.c
+_BEACON = re.compile(rb"beacon(.{4})", re.DOTALL)  # deploy/hardware_test/guest/serve.c
 
 
 @dataclass(frozen=True, slots=True)

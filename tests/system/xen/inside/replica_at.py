@@ -2,7 +2,7 @@
 
 python replica_at.py DOMID CONSOLE [unlogged | booting]
 
-CONSOLE is the guest's console log, with its disk reports (tests/system/xen/guest/store.c).
+CONSOLE is the guest's console log, with its disk reports (deploy/hardware_test/guest/store.c).
 With `unlogged`, the device model's dirty log is disabled.
 With `booting`, the guest is still in its firmware, and epochs continue until it has loaded its drivers and ticks.
 """
