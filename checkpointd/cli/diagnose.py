@@ -17,10 +17,12 @@ import tarfile
 import time
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from checkpointd import __version__
 from checkpointd.admin import daemons
@@ -28,6 +30,7 @@ from checkpointd.cli import arguments
 from checkpointd.cli.command_record import HIDDEN, MIN_SECRET_LENGTH, URL_CREDENTIALS
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.status import reader
+from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import fence_tables, history, paths, registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.units import BadValueError, format_size
@@ -35,17 +38,21 @@ from checkpointd.ha import requests
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.proc import is_trusted
+from checkpointd.util.spawn import module_command
 
 DESCRIPTION = """\
-Collect the data for a bug report in one archive: versions, configuration, status, history, logs, and the messages of
-the kernel and Xen. The command also works when no daemon is running. It changes nothing and uploads nothing.
+Collect the data for a bug report in one archive: versions, hardware, configuration, status, metrics, the result of
+`check`, history, logs, and the messages of the kernel and Xen. The command also works when no daemon is running. It
+changes nothing and uploads nothing.
 
 The archive contains no keys, passwords, guest memory or disk contents. It does contain the names and addresses of
 hosts and guests."""
 
 PROGRAM_TIMEOUT: Final = 10.0  # s per external program, because xl and device-mapper may hang on a failing host
+CHECK_TIMEOUT: Final = 60.0  # s per guest, because `check` waits for the standby and for etcd, which may be down
 MAX_OUTPUT: Final = 32 << 20  # bytes of one program's output; only the tail of longer output is kept
 LOGS_SINCE: Final = "-2days"  # for journalctl; covers a weekend
+SYSFS: Final = Path("/sys")
 UNIT: Final = "Id,ActiveState,SubState,StateChangeTimestamp,Result,ExecMainStatus,NRestarts,DropInPaths"
 
 # Selects the kernel messages about guests, their disks and networks, and host failures.
@@ -167,17 +174,18 @@ def _pack(archive: tarfile.TarFile, name: str, text: str) -> None:
     archive.addfile(entry, io.BytesIO(data))
 
 
-def run_program(*command: str) -> str:
-    """Run a program and return its command line and output. A program that hangs is killed."""
+def run_program(*command: str, timeout: float | None = None) -> str:
+    """Run a program and return its command line and output. It is killed after `timeout` s, or PROGRAM_TIMEOUT."""
+    timeout = timeout or PROGRAM_TIMEOUT
     head = f"$ {shlex.join(command)}\n"
     if shutil.which(command[0]) is None:
         return f"{head}not installed\n\n"
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     try:
-        output, _ = process.communicate(timeout=PROGRAM_TIMEOUT)
+        output, _ = process.communicate(timeout=timeout)
     except subprocess.TimeoutExpired as late:
         process.kill()  # no wait(): a process blocked on a failed disk does not exit even now
-        output = (late.stdout or b"") + f"\ntimed out after {PROGRAM_TIMEOUT:g} s".encode()
+        output = (late.stdout or b"") + f"\ntimed out after {timeout:g} s".encode()
     return f"{head}{output[-MAX_OUTPUT:].decode(errors='replace')}\n"
 
 
@@ -191,6 +199,44 @@ def versions(host: HostPaths) -> str:
         + run_program("dpkg-query", "--show", "checkpointd", "xen-*", "libxen*", "python3-zmq", "python3-cffi-backend")
         + run_program("xl", "info")
     )
+
+
+def hardware(host: HostPaths) -> str:
+    """Return the models of the machine, its CPU and its NICs, without serial numbers."""
+    nics = sorted(path.parent for path in SYSFS.glob("class/net/*/device") if (path / "vendor").exists())
+    files = [f"class/dmi/id/{name}" for name in ("sys_vendor", "product_name", "bios_version")]
+    files += [f"class/net/{nic.name}/{name}" for nic in nics for name in ("device/uevent", "speed", "mtu")]
+    # grep continues after a file that is missing, or unreadable like the speed of a link that is down.
+    found = run_program("grep", "-H", ".", *(str(SYSFS / name) for name in files))
+    return run_program("lscpu") + run_program("lspci", "-nn", "-d", "::0200") + found  # the class of Ethernet
+
+
+def metrics(host: HostPaths) -> str:
+    """Return the metrics of each daemon. One that does not respond is listed with the error."""
+    entries = [entry for entry in (registry.agent(host.run_dir), *registry.running(host.run_dir)) if entry]
+    return "".join(f"# {each.role} {each.id}\n{_scrape(each.http)}\n" for each in entries if each.http) or "none\n"
+
+
+def _scrape(url: str) -> str:
+    try:
+        with closing(HTTPConnection(urlsplit(url).netloc, timeout=PROGRAM_TIMEOUT)) as connection:
+            connection.request("GET", "/metrics")
+            return connection.getresponse().read(MAX_OUTPUT).decode(errors="replace")
+    except (OSError, HTTPException) as error:
+        return f"# unavailable: {error}\n"
+
+
+def checks(host: HostPaths) -> str:
+    """Return the result of `checkpointd check` for each guest whose primary runs here, with that primary's options."""
+    found = []
+    for entry in (each for each in registry.running(host.run_dir) if each.role == "primary"):
+        names = ["config", "run-dir", "state-dir", "hypervisor", "namespace", "mode"]
+        if not Membership.load(host.state_dir):  # in a cluster, `check` finds the standby and its key
+            names.append("secondary")
+        flags = [f"--{name}={entry.settings[name]}" for name in names if entry.settings.get(name)]
+        command = module_command("checkpointd.cli.main", "check", f"--uuid={entry.id}", *flags)
+        found.append(run_program(*command, timeout=CHECK_TIMEOUT))
+    return "".join(found) or "no primary runs on this host\n"
 
 
 def configuration(host: HostPaths) -> str:
@@ -330,9 +376,12 @@ def devices(host: HostPaths) -> str:
 
 PARTS: Final[dict[str, tuple[str, Callable[[HostPaths], str]]]] = {
     "versions.txt": ("checkpointd, Debian, kernel, Xen", versions),
+    "hardware.txt": ("models of the machine, its CPU and its NICs", hardware),
     "config.txt": ("the daemons' options; commands without their arguments", configuration),
     "processes.txt": ("running daemons, and the wait channels of their threads", processes),
     "status.json": ("the output of `checkpointd status --json`", status),
+    "metrics.txt": ("the daemons' metrics", metrics),
+    "check.txt": ("the output of `checkpointd check` for each guest with a primary here", checks),
     "cluster.txt": ("this host's membership of a cluster, and the reports of all hosts", cluster),
     "history.txt": ("the events of `checkpointd history`", events),
     "failures.txt": ("crash reports", failures),

@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import subprocess
+import tarfile
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -524,6 +525,16 @@ def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path:
             rig.primary(DOMID, "--namespace", namespace).state("protected")
         engines = [entry for entry in registry.running(rig.run_dir) if entry.role == "primary"]
         assert {send_command(entry, requests.Status())["domain"] for entry in engines} == {"of-primary", "of-secondary"}
+
+
+def test_diagnose_has_the_metrics_and_the_check_of_a_protected_guest(site: Site, tmp_path: Path) -> None:
+    site.protect()
+    assert site.checkpointd("diagnose", f"--output={tmp_path / 'report'}").returncode == 0
+    with tarfile.open(tmp_path / "report") as archive:
+        parts = {Path(each.name).name: file.read().decode() for each in archive if (file := archive.extractfile(each))}
+    assert "protects the guest, with the secondary at 127.0.0.1" in parts["check.txt"]
+    assert "\ncheckpointd_epoch_pause_seconds_sum" in parts["metrics.txt"]
+    assert "# secondary " in parts["metrics.txt"]
 
 
 def test_check_protected_guest_exits_with_zero(site: Site) -> None:

@@ -28,7 +28,7 @@ LENGTHENED = {
     "admin.cluster.overrides": ("LIVENESS_TIMEOUT", "STORE_TIMEOUT"),
     "admin.reload": ("APPLY_TIMEOUT",),
     "admin.state_directory": ("READ_TIMEOUT",),
-    "cli.diagnose": ("PROGRAM_TIMEOUT",),
+    "cli.diagnose": ("CHECK_TIMEOUT", "PROGRAM_TIMEOUT"),
     "cli.disk_online": ("CAPACITY_TIMEOUT",),
     "cli.progress": ("CLOSE_TIMEOUT",),
     "cluster.agent.driver": ("PEER_TIMEOUT",),

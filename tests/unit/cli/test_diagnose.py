@@ -56,6 +56,11 @@ def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     program(bin_dir, "journalctl", f"xen: password: {PLANTED['log']}\nnbd0: https://me:{PLANTED['address']}@nas/disk")
     program(bin_dir, "xenstore-ls", f"/b/vbd/4/51712/params = rbd:key={PLANTED['storage']}\n/b/vbd/4/51712/state = 4")
     program(bin_dir, "dmsetup", f"ckpt-2f1e-xvda: 0 8 linear\nroot: 0 8 crypt aes {PLANTED['crypt']}", "[ $1 = table ]")
+    for name, text in {"vendor": "0x8086", "uevent": "DRIVER=ixgbe\nPCI_ID=8086:10FB"}.items():
+        (tmp_path / "sys/class/net/eth0/device").mkdir(parents=True, exist_ok=True)
+        (tmp_path / "sys/class/net/eth0/device" / name).write_text(text)
+    program(bin_dir, "lscpu", "Model name: AMD EPYC 7302")
+    monkeypatch.setattr("checkpointd.cli.diagnose.SYSFS", tmp_path / "sys")
     monkeypatch.setenv("PATH", f"{bin_dir}:{os.environ['PATH']}")
     monkeypatch.setattr("checkpointd.daemon.registry.elsewhere", list)  # other tests' daemons would add their secrets
 
@@ -94,6 +99,7 @@ def test_archive_contains_every_part(report: dict[str, str]) -> None:
     }
     assert [part for part, text in wanted.items() if text not in report[part]] == []
     assert 'agent = "fence_apc"' in report["config.txt"]
+    assert re.search("(?s)AMD EPYC 7302.*eth0/device/uevent:PCI_ID=8086:10FB", report["hardware.txt"])
 
 
 def test_failing_part_does_not_affect_the_others(tmp_path: Path) -> None:
