@@ -122,7 +122,8 @@ class HostKernel(FakeKernel):
 
     def _filters(self, index: int, side: int) -> list[tuple[int, str, str]]:
         name = self._programs.get((index, side))
-        return [(tc.FIRST, "bpf", name)] if name else []
+        exists = any(index_of(path.name) == index for path in (self._root / "sys/class/net").iterdir())
+        return [(tc.FIRST, "bpf", name)] if name and exists else []
 
     def _filter(self, index: int, side: int, name: str) -> None:
         self._programs[index, side] = name
