@@ -15,7 +15,7 @@ from checkpointd import native
 
 # The product's sources that run on a host, and those that monitor it.
 HOST_SOURCES = ["setup.py", "checkpointd", "primary", "secondary"]
-HOST_SOURCES += [f"deploy/{name}" for name in ("debian", "guest", "systemd", "xen")]
+HOST_SOURCES += [f"deploy/{name}" for name in ("debian", "guest", "hardware_test", "systemd", "xen")]
 _MONITORING_SOURCES = ["deploy/grafana", "deploy/prometheus"]
 _ROOT = Path(checkpointd.__file__).parents[1]
 _CACHES = Path("/sys/devices/system/cpu/cpu0/cache")

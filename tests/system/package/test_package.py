@@ -176,6 +176,11 @@ def test_package_has_the_interposer_only_where_its_script_finds_it(package: Path
     assert [name for name in files if "qemu-interposer" in name] == ["./usr/lib/checkpointd/qemu-interposer.so"]
 
 
+def test_package_has_the_files_of_the_hardware_test(package: Path) -> None:
+    files = re.findall(r"(?m)hardware-test/(\S+)$", run("dpkg-deb", "--contents", package))
+    assert sorted(files) == ["client.py", "create-guest", "init", "serve", "store", "work"]
+
+
 def test_package_has_guest_settings_only_as_examples(package: Path) -> None:
     files = run("dpkg-deb", "--contents", package)
     for path in (ROOT / "deploy/guest").rglob("*checkpointd*"):

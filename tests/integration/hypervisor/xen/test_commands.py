@@ -22,6 +22,7 @@ from checkpointd.util.errors import UnsupportedGuestError
 from deploy.demos.cluster_rig import wait_ready
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.rig import Daemon
+from deploy.hardware_test import client as hardware_client
 from tests.support.fakes.dom0 import SUSPEND, UUID
 from tests.support.harness import advice
 from tests.support.harness.files import find_files
@@ -362,6 +363,29 @@ def test_cluster_guest_is_restored_from_a_backup_and_gets_another_disk(cluster: 
     a.run("configure", "web", str(a.config), "--restart")
     value = a.write()
     until(lambda: b.on_disk == value, "the write on the standby")
+
+
+@covers("history", "unprotect --purge", "disk unassign", kinds=["pvh"])
+def test_hardware_test_finds_its_evidence_in_the_history_and_leaves_no_guest(cluster: Hosts) -> None:
+    """The sequence of docs/guide/hardware-test.md."""
+
+    def verdict() -> str:
+        return hardware_client.verdict("", a.json("history", "web")["events"])[0]
+
+    a, b = cluster
+    a.run("protect", "web", "--standby", "b")
+    a.run("switchover", "web")
+    a.run("drill", "web", "--buffer", "16MiB")
+    assert verdict() == "INCONCLUSIVE"
+    b.power_off()
+    time_out_owner(a)
+    until(lambda: verdict() == "PASSED", "the failover in the history")
+    b.power_on()
+    wait_protected(a)
+    a.run("unprotect", "web", "--purge")
+    a.run("xl", "destroy", "web")
+    a.run("disk", "unassign", "web", VOLUME)
+    assert [host.json("status")["guests"] for host in cluster] == [[], []]
 
 
 @covers("failover --force", kinds=["pvh"])
