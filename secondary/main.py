@@ -76,11 +76,11 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
                 requests.Status: service.status,
                 requests.AgentPoll: service.agent_poll,
                 requests.RetainMemory: service.retentions.retain_domain,
-                requests.ReloadSyncRate: partial(reload.reload, load, service.syncs),
+                requests.ReloadSecondary: partial(reload.reload, load, service.syncs, allow.lists),
                 **service.commands.handlers(),
             },
         )
-        on_hangup = partial(reload.on_hangup, load, service.syncs)
+        on_hangup = partial(reload.on_hangup, load, service.syncs, allow.lists)
         stack.enter_context(stop_on_signal(STOP_MESSAGE, on_hangup)).serving(service.stop)
         history = stack.enter_context(HistoryWriter(options.state_dir))
 

@@ -1,4 +1,4 @@
-"""Reloads --sync-rate, which is the only option that a running secondary can change."""
+"""Reloads the options that a running secondary can change: --sync-rate and the allow-lists."""
 
 from __future__ import annotations
 
@@ -8,23 +8,29 @@ from collections.abc import Callable
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.sync_queue import SyncQueue
 from checkpointd.daemon.units import format_size
+from checkpointd.hypervisor.base import AllowLists
 from checkpointd.util.errors import UsageError
 
 log = logging.getLogger(__name__)
 
 
-def reload(load: Callable[[], SecondaryOptions], syncs: SyncQueue) -> tuple[int | None, int | None]:
-    """Handle a ReloadSyncRate. Raises the UsageError of `load`, and has then changed nothing."""
-    old, new = syncs.rate, load().sync_rate
-    syncs.rate = new
-    log.info("Reloaded --sync-rate: %s. Other options need a restart.", format_size(new) if new else "unlimited")
-    return old, new
+def reload(load: Callable[[], SecondaryOptions], syncs: SyncQueue, lists: AllowLists) -> tuple[bool, int | None]:
+    """Handle a ReloadSecondary. Raises the UsageError of `load`, and has then changed nothing."""
+    options = load()
+    rate = options.sync_rate
+    changed = lists.update(options) or rate != syncs.rate
+    syncs.rate = rate
+    log.info(
+        "Reloaded --storage-paths, --allow-guest-settings and --sync-rate (%s). Other options need a restart.",
+        format_size(rate) if rate else "unlimited",
+    )
+    return changed, rate
 
 
-def on_hangup(load: Callable[[], SecondaryOptions], syncs: SyncQueue) -> None:
+def on_hangup(load: Callable[[], SecondaryOptions], syncs: SyncQueue, lists: AllowLists) -> None:
     """Reload for SIGHUP. The log has the result."""
-    log.info("Received SIGHUP, reloading --sync-rate.")
+    log.info("Received SIGHUP, reloading.")
     try:
-        reload(load, syncs)
+        reload(load, syncs, lists)
     except UsageError as error:
         log.error("The reload has failed, and no option was changed. Correct this, and reload again. %s", error)

@@ -72,9 +72,9 @@ def secondaries(run_dir: Path) -> list[registry.DaemonEntry]:
     return [entry for entry in registry.running(run_dir) if entry.role == "secondary"]
 
 
-def reload_sync_rate(secondary: registry.DaemonEntry) -> tuple[int | None, int | None]:
-    """Return a secondary's old and new --sync-rate in bytes/s; None: unlimited. Raises CheckpointdError."""
-    return send_command(secondary, requests.ReloadSyncRate(), tolerant_timeout_factor())
+def reload_secondary(secondary: registry.DaemonEntry) -> tuple[bool, int | None]:
+    """Return whether an option has changed, and --sync-rate in bytes/s; None: unlimited. Raises CheckpointdError."""
+    return send_command(secondary, requests.ReloadSecondary(), tolerant_timeout_factor())
 
 
 def _status(primary: DaemonStatus) -> PrimaryStatus | None:

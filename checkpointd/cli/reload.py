@@ -23,7 +23,7 @@ Apply changed options to a running primary, which first reads its configuration 
 and is not resynced. If any value is invalid, nothing changes. Run this on the guest's host, or on any host of a
 cluster.
 
-  checkpointd reload                   all primaries of this host, and its secondary's sync-rate
+  checkpointd reload                   all primaries of this host, and its secondary
   checkpointd reload web --mode colo
   checkpointd reload web --interval=   remove the flag
 
@@ -57,13 +57,13 @@ def run(args: argparse.Namespace) -> int:
     secondaries = [] if args.guest else reload.secondaries(args.run_dir)
     for secondary in secondaries:
         try:
-            old, new = reload.reload_sync_rate(secondary)
+            changed, rate = reload.reload_secondary(secondary)
         except CheckpointdError as error:
             args.result.fail(Problem(error.problem_code, f"Secondary: {error}"), error)
             exit_code = max(exit_code, error.exit_code)
             continue
-        args.result.changed |= new != old
-        args.result.line(f"Secondary: --sync-rate is {format_size(new) if new else 'unlimited'}.")
+        args.result.changed |= changed
+        args.result.line(f"Secondary: Reloaded. --sync-rate is {format_size(rate) if rate else 'unlimited'}.")
     if not (primaries or secondaries):
         args.result.line("No primary runs on this host. Nothing was changed.")
     for primary in primaries:

@@ -18,7 +18,7 @@ last acknowledged epoch. No guest is started unless fencing succeeds.
 
 SIGTERM or Ctrl-C stops the secondary and discards its replicas. Guests that have failed over continue to run. If a
 guest has stopped on its primary and is not running here yet, the secondary completes the failover first. SIGHUP and
-`checkpointd reload` apply a changed sync-rate. Restart the secondary to apply other options."""
+`checkpointd reload` apply sync-rate, storage-paths and allow-guest-settings. Other options need a restart."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -416,12 +416,14 @@ class SecondaryOptions(CommonOptions):
         "",
         "allow Xen guest settings that make this host execute, read or write files as root: shell patterns "
         "separated by spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
+        reloadable=True,
     )
     storage_paths: tuple[str, ...] = setting(
         storage_list(),
         " ".join(paths.STORAGE_PATHS),
         "where this host accepts the disks of Xen guests: directories, volume groups as /dev/VG, and single files or "
         "devices, separated by spaces; lvm: every volume group, except the volumes that this host uses itself",
+        reloadable=True,
     )
     keep_images: Path | None = setting(
         directory(),

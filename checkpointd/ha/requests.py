@@ -103,8 +103,8 @@ class Detach(Request[None]):
 
 
 @dataclass(frozen=True)
-class ReloadSyncRate(Request[tuple[int | None, int | None]]):
-    """Read the options again, and apply --sync-rate. Return its old and its new value."""
+class ReloadSecondary(Request[tuple[bool, int | None]]):
+    """Read the options again, and apply the reloadable ones. Return whether any has changed, and --sync-rate."""
 
     outlasts_caller = True
 

@@ -62,12 +62,20 @@ EXTENT_PAGES = 512  # CK_EXTENT_PAGES in hypervisor.h
 PAGE_TABLE_ENTRY = 8  # bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class AllowLists:
-    """What a guest's description from etcd or from another host may select on this host."""
+    """What a guest's description from etcd or from another host may select on this host. All parts of a daemon share
+    one instance, so that each later check follows an update().
+    """
 
     settings: tuple[str, ...] = ()  # allow-guest-settings
     storage: tuple[str, ...] = STORAGE_PATHS  # storage-paths
+
+    def update(self, options: SecondaryOptions) -> bool:
+        """Take the lists from `options`, and return whether they have changed."""
+        old = self.settings, self.storage
+        self.settings, self.storage = options.allow_guest_settings or (), options.storage_paths
+        return old != (self.settings, self.storage)
 
 
 DEFAULT_LISTS = AllowLists()

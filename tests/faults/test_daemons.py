@@ -127,17 +127,18 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 # -------------------------------------------------------------------- reload
 
 
-def test_secondary_reloads_its_sync_rate(site: Site, tmp_path: Path) -> None:
+def test_secondary_reloads_its_sync_rate_and_allow_lists(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "secondary.toml"
     file.write_text("")
     secondary = site.rig.secondary("--config", str(file)).ready()
     file.write_text('[secondary]\nsync-rate = "fast"')
     assert site.checkpointd("reload").returncode == UsageError.exit_code
-    file.write_text('[secondary]\nsync-rate = "5MiB"')
-    assert [json.loads(site.checkpointd("reload", "--json").stdout)["changed"] for _ in range(2)] == [True, False]
+    for line in ('storage-paths = "/srv/new"', 'allow-guest-settings = "serial=*"', 'sync-rate = "5MiB"'):
+        file.write_text(f"{file.read_text().replace('sync-rate', '#')}\n{line}")
+        assert [json.loads(site.checkpointd("reload", "--json").stdout)["changed"] for _ in range(2)] == [True, False]
     file.write_text("")
     os.kill(secondary.pid, signal.SIGHUP)
-    until(lambda: "--sync-rate: unlimited" in secondary.tail(), "the reload")
+    until(lambda: "--sync-rate (unlimited)" in secondary.tail(), "the reload")
 
 
 def test_daemons_restart_and_the_guest_reboots_with_an_invalid_file(site: Site, tmp_path: Path) -> None:

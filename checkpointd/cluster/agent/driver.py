@@ -679,6 +679,7 @@ class Agent(Closing):
             text = host_config.read_valid(options.config, {spec.name: spec.options for spec in specs})
             previous, self._config_text = self._config_text, text
             if previous in (None, text):  # a file that is being written may be valid, and incomplete
+                self._local.reload_allow_lists()
                 host_config.store(options.config, text, options.state_dir)
             self._log_once("config", None)
         except UsageError as error:

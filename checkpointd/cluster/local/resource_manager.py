@@ -200,7 +200,8 @@ class LocalHost:
         else:
             self._secondary_defaults = {"peer-timeout": PEER_TIMEOUT}
         secondary = self._secondary_configuration()
-        self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, UnsafeOptions.of_host(secondary))
+        self._allow = UnsafeOptions.of_host(secondary)
+        self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, self._allow)
         self.records = self.hypervisor.records(state_dir)
         wake = partial(wake_agent, run_dir)
         self._services = choose_services(run_dir, state_dir, wake)
@@ -504,6 +505,10 @@ class LocalHost:
             "bulk-port": str(host.bulk_port),
             **self._secondary_defaults,
         }
+
+    def reload_allow_lists(self) -> None:
+        """Apply the secondary's present storage-paths and allow-guest-settings to the agent. Raises UsageError."""
+        self._allow.lists.update(self._secondary_configuration())
 
     def _secondary_configuration(self) -> SecondaryOptions:
         """Return the options with which the secondary starts. Raises UsageError."""

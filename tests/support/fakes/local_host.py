@@ -46,6 +46,9 @@ class FakeLocalHost:
     def ensure_secondary(self, *, may_restart: bool = False) -> Problem | None:
         return None
 
+    def reload_allow_lists(self) -> None:
+        pass
+
     def sparse_disks(self, info: object) -> dict[str, int]:
         return {}
 

@@ -140,8 +140,8 @@ def _require(settings: Iterable[Setting], allowed: AllowLists, *, resolve: bool)
     causes = "; ".join(f"{str(each)!r} {why}" for each, why in denied.items())
     raise HypervisorError(
         f"The host refuses the guest's configuration: {causes}. If the guest should have this access to dom0, set "
-        f"{' and '.join(lines)} under [secondary] in that host's /etc/checkpointd.toml, and run `systemctl try-restart "
-        "checkpointd checkpointd-secondary` there."
+        f"{' and '.join(lines)} under [secondary] in that host's /etc/checkpointd.toml, and run `checkpointd reload` "
+        "there."
     )
 
 

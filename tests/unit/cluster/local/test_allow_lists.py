@@ -163,3 +163,14 @@ def test_key_in_etcd_must_be_the_uuid_of_its_spec(key: str, changed: str) -> Non
     record = TermRecord(1, HOST.id, None, Cause.PROTECT)
     state = store.decode_state({store.spec_key(key): codec.dumps(spec), store.record_key(key): codec.dumps(record)})
     assert (key in state.guests, key in state.frozen_guests) == (key == changed, key != changed)
+
+
+def test_reload_adds_and_withdraws_a_storage_path(local: LocalHost, tmp_path: Path) -> None:
+    info, config = guest(tmp_path / "etc/web.img"), tmp_path / "toml"
+    check, before = ReadinessCheck(SecondaryOptions(), local.hypervisor, list), config.read_text()
+    config.write_text(before.replace("/images", "/etc"))
+    local.reload_allow_lists()
+    local.hypervisor.require_allowed(info)
+    config.write_text(before)
+    local.reload_allow_lists()
+    assert REFUSAL in str(check.problem(info))
