@@ -90,6 +90,7 @@ class LocalFacts:
         records: list[Ownership] = []
         unreadable: dict[str, Problem] = {}
         without_primary: set[str] = set()
+        kept = {each.id for each in running} | {each.uuid for each in daemons.guests_of(running)}
         with suppress(OSError):  # the state directory belongs to another user
             for store in OwnershipStore.all_in(state_dir):
                 errors: dict[str, StateError] = {}
@@ -101,13 +102,17 @@ class LocalFacts:
                 }
                 if unserved := owned - {daemon.id for daemon in running}:
                     without_primary |= _with_domain(unserved, store.namespace, run_dir)
+                # An embedded guest without disks ends for good with its last domain, and then needs no row.
+                diskless = {each.uuid for each in loaded if _is_transient(each) and store.namespace is not None}
+                kept |= {each.uuid for each in loaded} - diskless
+                kept |= _with_domain(diskless, store.namespace, run_dir) if diskless else set()
         blocked = daemons.blocked_guests(run_dir, running)
         return cls(
             name,
             time.time(),
             running,
             blocked,
-            records,
+            [each for each in records if each.uuid in kept or each.uuid in unreadable],
             unreadable=unreadable,
             without_primary=without_primary,
             config_problems=[*_config_problems(running)],
@@ -121,6 +126,10 @@ def _config_problems(running: Sequence[DaemonStatus]) -> Iterator[Problem]:
             host_config.read_valid(file)
         except UsageError as error:
             yield host_config.problem_of(error, file)
+
+
+def _is_transient(record: Ownership) -> bool:
+    return record.arbiter is ArbiterKind.PAIR and not (record.volumes or record.conflict or record.failover)
 
 
 def _with_domain(uuids: set[str], namespace: str | None, run_dir: Path) -> set[str]:

@@ -47,6 +47,8 @@ def test_try_it_prints_documented_output_up_to_a_failover(terminal: Terminal) ->
     terminal.expect_success()
     terminal.enter("wait; ! checkpointd guest list | grep guest-4")  # nothing is left running
     terminal.expect_success()
+    terminal.enter("! checkpointd status 2>&1 | grep guest-4")
+    terminal.expect_success()
 
 
 def test_advice_of_each_error_leads_from_the_primary_alone_to_protection(terminal: Terminal) -> None:
