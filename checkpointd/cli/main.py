@@ -92,7 +92,9 @@ def build_parser(loaded: Container[str | None]) -> Parser:
     parser = Parser(
         prog="checkpointd",
         description="Continuous checkpointing (Remus): a guest survives the loss of its host.",
-        epilog="\n\n".join([*groups, "The exit codes are in checkpointd(8) and in docs/reference/commands.md."]),
+        epilog="\n\n".join(
+            [*groups, f"The exit codes are in checkpointd(8) and in {errors.DOCS}/reference/commands.md."]
+        ),
     )
     parser.add_argument("--version", action="version", version=f"checkpointd {__version__}")
     subparsers = parser.add_subparsers(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import queue
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ CLOSE_TIMEOUT = 2.0  # s; how long a blocked stderr may delay an exit
 _CONTROLS = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160), 0x2028, 0x2029)}
 _CONTROLS[ord("\n")] = "\\n"
 _CONTROLS[ord("\t")] = "\\t"
+_LABEL = re.compile(r"^(\S+) \([0-9a-f-]{36}\)")  # a guest's name and UUID
 
 
 def _utc(record: logging.LogRecord) -> str:
@@ -30,11 +32,21 @@ def _utc(record: logging.LogRecord) -> str:
 
 
 class TextFormatter(logging.Formatter):
-    """Formats records as ``2026-01-31T12:00:00.000Z WARNING checkpointd.primary: text``, followed by any traceback."""
+    """Formats records as ``2026-01-31T12:00:00.000Z WARNING checkpointd.primary: text``, followed by any traceback.
+    The `brief` form, for a terminal, omits the date, the module, the level INFO and the guest's UUID.
+    """
+
+    def __init__(self, *, brief: bool = False) -> None:
+        super().__init__()
+        self._brief = brief
 
     def format(self, record: logging.LogRecord) -> str:
         text = record.getMessage().translate(_CONTROLS)
-        line = f"{_utc(record)} {record.levelname:<7} {record.name}: {text}"
+        if self._brief:
+            level = "" if record.levelno == logging.INFO else f"{record.levelname} "
+            line = f"{time.strftime('%H:%M:%SZ', time.gmtime(record.created))} {level}" + _LABEL.sub(r"\1", text)
+        else:
+            line = f"{_utc(record)} {record.levelname:<7} {record.name}: {text}"
         if record.exc_info:
             line += "\n" + self.formatException(record.exc_info)
         return line
@@ -49,7 +61,7 @@ class LogWriter(QueueHandler):
     def __init__(self, descriptor: int = 2, limit: int = QUEUE_LIMIT) -> None:
         self._queue: queue.Queue[logging.LogRecord | None] = queue.Queue(limit)
         super().__init__(self._queue)
-        self._lines = TextFormatter()
+        self._lines = TextFormatter(brief=os.isatty(descriptor))
         self._descriptor = descriptor
         self._closing = threading.Event()
         self.lost = 0  # records, since the start

@@ -7,9 +7,10 @@ from typing import Final
 
 from checkpointd.util.check_result import CheckResult
 from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import DOCS
 from checkpointd.util.problem import Problem
 
-GUEST_TYPES_PAGE: Final = "docs/guide/guest-types.md"
+GUEST_TYPES_PAGE: Final = f"{DOCS}/guide/guest-types.md"
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ daemon's reply.
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from collections.abc import Sequence
@@ -14,8 +15,10 @@ from typing import ClassVar, Final
 
 from checkpointd.util.problem import Problem, ProblemCode
 
+# The directory of the documents, for messages: that of a checkout, or of the Debian package.
+DOCS: Final = "docs" if os.path.isdir(f"{os.path.dirname(__file__)}/../../docs") else "/usr/share/doc/checkpointd"
 # The remedy for a native library that is missing or of another release.
-REINSTALL_HINT: Final = "Reinstall checkpointd (docs/guide/install.md). In a development checkout, run deploy/setup."
+REINSTALL_HINT: Final = f"Reinstall checkpointd ({DOCS}/guide/install.md). In a development checkout, run deploy/setup."
 BUG_HINT: Final = "Report this as a bug, with the archive from `checkpointd diagnose`."
 
 

@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from checkpointd.cli.main import exit_code_of
+from checkpointd.cli.parser import HelpFormatter
+from checkpointd.cli.tables import fitted
 from checkpointd.daemon import units
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.util.errors import UsageError
@@ -36,9 +38,7 @@ the secondary VM is ahead of the last checkpoint, and verifies the promoted VM i
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        "deploy/demo", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser("deploy/demo", description=DESCRIPTION, formatter_class=HelpFormatter)
     kind = parser.add_mutually_exclusive_group()
     kind.add_argument("--cluster", action="store_true", help="show a cluster of three hosts instead of a pair")
     kind.add_argument("--colo", action="store_true", help="show COLO mode beside Remus")
@@ -109,7 +109,7 @@ def _short(directory: Path | None) -> Path | None:
 
 
 def _print(text: str) -> None:
-    print(text, flush=True)
+    print(fitted(text, sys.stdout), flush=True)
 
 
 if __name__ == "__main__":

@@ -158,3 +158,13 @@ def test_started_restores_the_logger(pipe: tuple[int, int]) -> None:
     with logs.started("error", pipe[1]):
         assert not logger.propagate
     assert (logger.level, logger.propagate, list(logger.handlers)) == before
+
+
+def test_terminal_gets_only_time_level_guest_and_text() -> None:
+    ours, theirs = os.openpty()
+    uuid = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
+    with open(ours, "rb") as terminal, open(theirs, "wb"), logs.started("info", theirs):
+        logging.getLogger("checkpointd.test").info("web (%s): a -> b", uuid)
+        logging.getLogger("checkpointd.test").error("Run `discard %s`.", uuid)
+        lines = [terminal.readline().decode().strip()[len("12:00:00") :] for _ in range(2)]
+    assert lines == ["Z web: a -> b", f"Z ERROR Run `discard {uuid}`."]

@@ -19,7 +19,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.hypervisor.xen.devices.disk_config import SCRIPT, is_replicated
-from checkpointd.util.errors import UnsupportedGuestError
+from checkpointd.util.errors import DOCS, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -247,7 +247,7 @@ def _replication_hint(disk: Device) -> str:
         prepare = f"Shut down the guest, and convert the image to {into}: `{command}`. "
     return (
         f"{prepare}Configure the disk on both hosts as 'format=raw, vdev={disk.name}, access=rw, "
-        f"script={SCRIPT}, target={volume}', and restart the guest (docs/guide/disks.md)."
+        f"script={SCRIPT}, target={volume}', and restart the guest ({DOCS}/guide/disks.md)."
     )
 
 

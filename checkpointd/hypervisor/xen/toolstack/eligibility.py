@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
 from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
+from checkpointd.util.errors import DOCS
 from checkpointd.util.problem import Problem, ProblemCode
 
 
@@ -292,7 +293,7 @@ def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
             "None of the guest's hotplug scripts calls the start gate. The guest could be booted here while it runs "
             "on the secondary.",
             "On Open vSwitch, set script=vif-openvswitch-checkpointd for a vif, and restart the guest. For a custom "
-            "script, see docs/guide/ownership.md.",
+            f"script, see {DOCS}/guide/ownership.md.",
         ),
     )
 
