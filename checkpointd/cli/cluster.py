@@ -12,13 +12,14 @@ from typing import Final
 from checkpointd.admin import daemons
 from checkpointd.admin.cluster import hosts, rebuild
 from checkpointd.admin.cluster.client import ClusterClient
+from checkpointd.admin.cluster.own_bundle import OwnBundle
 from checkpointd.cli import arguments, cluster_commands
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster import etcd, rpc
 from checkpointd.cluster.local import services
 from checkpointd.cluster.local.services import AGENT_UNIT
-from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.membership import CorruptMembershipError, Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import host_config, paths, registry
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
@@ -26,23 +27,22 @@ from checkpointd.daemon.host_config import timeout_factor
 from checkpointd.daemon.options import HostNameError, address_hint
 from checkpointd.daemon.units import parse_duration
 from checkpointd.ha.schema import Desired
-from checkpointd.util.errors import ClusterError, DaemonError, UsageError
+from checkpointd.util.errors import DOCS, ClusterError, DaemonError, UsageError
+from checkpointd.util.later_effects import continuing
 
-DESCRIPTION = """\
-Manage the hosts of a cluster, and its etcd. A new cluster takes three steps:
+DESCRIPTION = f"""\
+Manage the hosts of a cluster, and its etcd. A new cluster takes two steps:
 
   On one host:
     checkpointd cluster certificates NAME=ADDRESS... --out DIR
-  On each member of etcd:
-    sh BUNDLE/setup-etcd
-  On each Xen host:
-    checkpointd cluster join --etcd URLS --certificates BUNDLE
+  On each machine, with its bundle from DIR:
+    checkpointd cluster join BUNDLE
 
-docs/guide/etcd.md covers the setup, backups and recovery."""
+{DOCS}/guide/etcd.md covers the setup, backups and recovery."""
 
 _CERTIFICATES: Final = """\
-Create a certificate authority, and one bundle per machine in DIR/NAME. A member's bundle contains the script
-setup-etcd, which configures and starts Debian's etcd-server there. Every bundle gives full control of all hosts.
+Create a certificate authority, and one bundle per machine in DIR/NAME, for `checkpointd cluster join`. On
+an etcd member without checkpointd, run the bundle's script setup-etcd. Every bundle gives full control of all hosts.
 
 Keep DIR/ca. With it, a later run adds the missing bundles, and changes no existing one. For a new member, list all
 members.
@@ -56,6 +56,9 @@ _JOIN: Final = """\
 Add this host to the cluster: publish its key and address in etcd, store the certificates, and enable and start
 checkpointd.service. Repeat the command to change the URLs, the certificates, the addresses, the ports or the zones.
 
+With the bundle of an etcd member, first configure and start Debian's etcd-server, and wait for its quorum. The machines
+can join in any order.
+
 A membership belongs to one machine, so a clone or a copied key is refused. After a reinstallation or a change of
 hardware, add --replace. The old member must be off. No volume is changed, and no guest is booted."""
 
@@ -66,10 +69,10 @@ Take this host out of the cluster, and disable checkpointd.service. Refused whil
 With --force and without etcd, only this host is changed. Its guests keep running unprotected, and its replicas of
 memory are lost. On a clone, the command replaces the copied key, and does not affect the original."""
 
-_REMOVE: Final = """\
+_REMOVE: Final = f"""\
 Take another host out of the cluster, normally one that is lost for good. Refused while it owns a guest, or is a standby
 and is up. If it returns, it starts no guest, and its key is never accepted again. Its etcd member and its certificates
-are not affected: see "Expel a stolen host" in docs/guide/etcd.md.
+are not affected: see "Expel a stolen host" in {DOCS}/guide/etcd.md.
 
 With --force, a guest that it owns fails over if its standby has a replica, and otherwise needs `failover --force`."""
 
@@ -91,11 +94,12 @@ keeps its host and its standby, so only changed disk regions are copied. Run thi
 After --host-timeout, a guest starts without its standby. A guest whose own host is down stays stopped, and the command
 fails: repeat it when that host is back."""
 
-_INSTALL_LIST: Final = """\
+_INSTALL_LIST: Final = f"""\
 Copy DIR/ca/revoked.crl into the bundle on each etcd member. On one member at a time, run:
   sh BUNDLE/setup-etcd --renew
-For a stolen host or an etcd member, follow "Expel a stolen host" in docs/guide/etcd.md."""
+For a stolen host or an etcd member, follow "Expel a stolen host" in {DOCS}/guide/etcd.md."""
 
+_QUORUM_TIMEOUT: Final = "10m"  # for an operator to enter the command on a second machine
 _HOST_TIMEOUT: Final = "5m"  # the firmware of one server may take minutes longer than that of another
 _SYSTEMD: Final = Path("/run/systemd/system")  # exists if systemd is running: sd_booted(3)
 
@@ -119,11 +123,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
     join = commands.add_parser("join", help="add this host to a cluster", description=_JOIN)
-    join.add_argument("--etcd", required=True, metavar="URLS", help="the URLs of all etcd members, separated by commas")
-    join.add_argument(
-        "--certificates", type=Path, metavar="DIR", help="a directory with ca.crt, client.crt and client.key, for https"
+    source = join.add_mutually_exclusive_group()
+    source.add_argument("bundle", nargs="?", type=Path, metavar="BUNDLE", help="this machine's bundle")
+    source.add_argument(
+        "--certificates", type=Path, metavar="DIR", help="for an existing etcd: ca.crt, client.crt and client.key"
     )
-    join.add_argument("--name", help="this host's name in the cluster (default: its hostname)")
+    join.add_argument(
+        "--etcd",
+        metavar="URLS",
+        help="the URLs of all etcd members, separated by commas (default: those of a new bundle, or the present ones)",
+    )
+    join.add_argument("--etcd-only", action="store_true", help="only set up the etcd member: this is not a Xen host")
+    join.add_argument("--in-place-of", metavar="MEMBER", help="replace this lost etcd member by that of the bundle")
+    join.add_argument("--name", help="this host's name in the cluster (default: the bundle's, or its hostname)")
     join.add_argument(
         "--address",
         action="append",
@@ -146,6 +158,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, default in (("agent", AGENT_PORT), ("control", CONTROL_PORT), ("bulk", BULK_PORT)):
         text = "TCP port of the agent" if name == "agent" else f"{name} port of the secondary"
         others.add_argument(f"--{name}-port", type=_port, metavar="PORT", help=f"{text} (default: {default})")
+    others.add_argument(
+        "--timeout",
+        type=parse_duration,
+        default=_QUORUM_TIMEOUT,
+        metavar="TIME",
+        help=f"with an etcd member: how long to wait for its quorum (default: {_QUORUM_TIMEOUT})",
+    )
     others.add_argument("--no-start", action="store_true", help=f"do not enable or start {AGENT_UNIT}")
 
     leave = commands.add_parser("leave", help="take this host out of its cluster", description=_LEAVE)
@@ -287,56 +306,80 @@ def _certificates(args: argparse.Namespace) -> int:
         bundles.renew(args.out, machines)
         args.result.changed = True
         args.result.line(f"Renewed. Back up {args.out / bundles.AUTHORITY}, and copy each bundle to its machine.")
-        args.result.line(
-            f"On one etcd member at a time, run:\n  sh BUNDLE/{bundles.SCRIPT} --renew\nThen run on each Xen host:"
-        )
-        args.result.line(
-            f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE"
-        )
+        args.result.line("On one etcd member at a time, run:\n  sh BUNDLE/setup-etcd --renew")
+        args.result.line("Then run on each Xen host:\n  checkpointd cluster join BUNDLE")
         return 0
     written = bundles.write(args.out, machines)
     args.result.changed |= bool(written)
     for machine in machines:
-        bundle, script = args.out / machine.name, f"{machine.name}/{bundles.SCRIPT}"
+        bundle = args.out / machine.name
         if machine not in written:
             outcome = "exists, and was not changed"
-        elif not machine.address:
-            outcome = f"copy it to {machine.name}"
-        elif not (bundle / bundles.BOOTSTRAP_FILE).exists():
-            outcome = f"if {machine.name} is the new member, copy it there, and run `sh {script} --in-place-of OLD`"
-        elif machine.name == hosts.default_name():
-            outcome = f"run `sh {bundle / bundles.SCRIPT}` here"
+        elif machine.address and not (bundle / bundles.BOOTSTRAP_FILE).exists():
+            outcome = f"if {machine.name} is the new member, copy it there, and add `--in-place-of OLD` below"
         else:
-            outcome = f"copy it to {machine.name}, and run `sh {script}` there"
+            outcome = "for this host" if machine.name == hosts.default_name() else f"copy it to {machine.name}"
         args.result.line(f"{bundle}: {outcome}.")
     if any(not (args.out / machine.name / bundles.BOOTSTRAP_FILE).exists() for machine in written):
         args.result.line(f"etcd accepts only its first members' addresses. {etcd.ALLOW_HINT}")
     args.result.line(
-        f"Back up {args.out / bundles.AUTHORITY} for later hosts, and keep it secret. Then run on each new Xen host:"
+        f"Back up {args.out / bundles.AUTHORITY} for later hosts, and keep it secret. Then run on each new Xen host:\n"
+        "  checkpointd cluster join BUNDLE\n"
+        "On a machine that runs only etcd, add --etcd-only, or run `sh BUNDLE/setup-etcd`."
     )
-    args.result.line(f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE")
     return 0
 
 
-def _join(args: argparse.Namespace) -> int:
-    args.address = ",".join(args.address) if args.address else None
-    options = (
-        "certificates",
-        "name",
-        "address",
-        "agent_port",
-        "control_port",
-        "bulk_port",
-        "zone",
-        "etcd_zones",
-        "replace",
-    )
+def _join_request(args: argparse.Namespace, bundle: OwnBundle | None) -> hosts.JoinRequest:
     try:
-        endpoints = etcd.parse_endpoints(args.etcd)
+        earlier = Membership.load(args.state_dir)
+    except CorruptMembershipError:  # join() repairs it
+        earlier = None
+    # The URLs in a bundle that is already installed may include a member that was expelled since.
+    if bundle and not (earlier and bundle.is_installed(earlier)):
+        urls = args.etcd or bundle.urls
+    elif not (urls := args.etcd or ",".join(earlier.endpoints if earlier else ())):
+        raise UsageError("etcd's URLs are unknown. Nothing was changed. Pass this host's bundle, or --etcd URLS.")
+    try:
+        endpoints = etcd.parse_endpoints(urls)
     except HostNameError as error:
-        raise UsageError(f"{error}. {address_hint('--etcd', args.etcd)}") from error
-    request = hosts.JoinRequest(endpoints=endpoints, **{n: getattr(args, n) for n in options})
-    args.result.changed, message = hosts.join(args.state_dir, request, timeout_factor())
+        raise UsageError(f"{error}. {address_hint('--etcd', urls)}") from error
+    options = ("agent_port", "control_port", "bulk_port", "zone", "etcd_zones", "replace")
+    return hosts.JoinRequest(
+        endpoints=endpoints,
+        certificates=args.bundle or args.certificates,
+        name=args.name or (bundle.name if bundle and not earlier else None),
+        address=",".join(args.address) if args.address else None,
+        **{name: getattr(args, name) for name in options},
+    )
+
+
+def _join(args: argparse.Namespace) -> int:
+    bundle = OwnBundle.read(args.bundle) if args.bundle else None
+    request = _join_request(args, bundle)
+    if not (bundle and bundle.has_member):
+        if args.etcd_only or args.in_place_of:
+            raise UsageError("--etcd-only and --in-place-of need the bundle of an etcd member. Nothing was changed.")
+        return _join_host(args, request)
+    args.result.changed, message = bundle.set_up_member(args.in_place_of)
+    args.result.line(message)
+    if args.etcd_only:
+        return 0
+    waiting = "etcd has no quorum yet. Waiting for its other members: set them up now, in any order."
+
+    def report(error: etcd.EtcdError) -> None:
+        if waiting not in args.result.lines:
+            args.result.line(waiting)
+        args.result.progress(error.problem.message)
+
+    with continuing("The etcd member stays set up. Repeat this command to join."):
+        hosts.wait_for_quorum(request, args.timeout / 1e9, timeout_factor(), report)
+        return _join_host(args, request)
+
+
+def _join_host(args: argparse.Namespace, request: hosts.JoinRequest) -> int:
+    changed, message = hosts.join(args.state_dir, request, timeout_factor())
+    args.result.changed |= changed
     args.result.line(message)
     if args.no_start:
         return 0

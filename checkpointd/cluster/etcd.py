@@ -53,7 +53,7 @@ _EXPLANATIONS: Final[dict[ProblemCode, tuple[str, str]]] = {
     NO_QUORUM: ("etcd has no quorum", "Start the other members (`systemctl start etcd`), or repair their network."),
     CERTIFICATE: (
         "The TLS connection to etcd failed",
-        "Check this host's clock, and pass its bundle to `checkpointd cluster join --certificates DIR`.",
+        "Check this host's clock, and pass its bundle to `checkpointd cluster join`.",
     ),
     REFUSED: ("etcd refused the request", "Check the URLs, and run `journalctl -u etcd` on the members."),
     UNREACHABLE: (

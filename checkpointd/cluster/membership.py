@@ -87,7 +87,7 @@ class Membership:
         """Like load(), but raises UsageError if this host is in no cluster."""
         if membership := cls.load(state_dir):
             return membership
-        raise UsageError("This host is not a member of a cluster. Run `checkpointd cluster join --etcd URLS` first.")
+        raise UsageError("This host is not a member of a cluster. Run `checkpointd cluster join BUNDLE` first.")
 
     def mark_loaded(self, run_dir: Path) -> None:
         """Record which version of the file the agent has read. After an error, `cluster join` merely restarts it."""

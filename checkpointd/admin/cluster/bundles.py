@@ -3,7 +3,9 @@
 OUT/ca/ca.crt, ca.key                     the certificate authority, which is kept for later hosts
 OUT/ca/revoked.crl                        its revocation list, of which each member's bundle has a copy
 OUT/ca/NAME.serials                       the serial numbers of all certificates that it has issued to NAME
-OUT/NAME/ca.crt, client.crt, client.key   for `cluster join --certificates`
+OUT/ca/urls                               the client URLs of the members, for the bundles of later hosts
+OUT/NAME/name, urls                       for `cluster join`, as are the following
+OUT/NAME/ca.crt, client.crt, client.key
 OUT/NAME/member.crt, member.key           only for a member, as are the following
 OUT/NAME/etcd.env                         its name and URLs
 OUT/NAME/token                            the bootstrap token, only for the first members; setup-etcd deletes it
@@ -23,6 +25,7 @@ from typing import Final
 
 from checkpointd.admin.cluster import certificates
 from checkpointd.admin.cluster.hosts import check_name
+from checkpointd.admin.cluster.own_bundle import NAME_FILE, SCRIPT, URLS_FILE
 from checkpointd.cluster.etcd import CLIENT_PORT
 from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
 from checkpointd.util import atomic
@@ -30,7 +33,6 @@ from checkpointd.util.errors import UsageError
 
 PEER_PORT: Final = 2380
 AUTHORITY: Final = "ca"  # the directory of the CA
-SCRIPT: Final = "setup-etcd"
 BOOTSTRAP_FILE: Final = "token"
 REVOKED: Final = "revoked.crl"
 _CA_KEY: Final = "ca.key"
@@ -61,9 +63,12 @@ class Machine:
         return f"https://[{self.address}]:{port}" if ":" in str(self.address) else f"https://{self.address}:{port}"
 
 
-def endpoints(machines: Sequence[Machine]) -> str:
-    """Return the value for `cluster join --etcd`."""
-    return ",".join(machine.url(CLIENT_PORT) for machine in machines if machine.address)
+def _urls(out: Path, members: Sequence[Machine], own: Machine | None = None) -> bytes:
+    """Return the client URLs of the members, or else those of an earlier run. The `own` one comes first, because a
+    host's default address is that of its route to the first.
+    """
+    urls = ",".join(each.url(CLIENT_PORT) for each in sorted(members, key=lambda each: each != own))
+    return f"{urls}\n".encode() if members else (out / AUTHORITY / URLS_FILE).read_bytes()
 
 
 def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
@@ -91,7 +96,7 @@ def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
         revoked = certificates.revoke(authority, ())
         bundles[AUTHORITY] = {CA_CERTIFICATE: authority.certificate, _CA_KEY: authority.key, REVOKED: revoked}
     new = [machine for machine in machines if not (out / machine.name).exists()]
-    bundles |= {machine.name: _bundle(authority, revoked, machine, members, token) for machine in new}
+    bundles |= {machine.name: _bundle(out, authority, revoked, machine, members, token) for machine in new}
     atomic.make_directory(out)
     with tempfile.TemporaryDirectory(dir=out) as staging:  # so that a full disk leaves no partial bundle
         for name, files in bundles.items():
@@ -100,6 +105,8 @@ def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
                 atomic.put(Path(staging, name), file, content)
         for machine in new:
             _record_serials(Path(staging if token else out, AUTHORITY), machine.name, bundles[machine.name])
+        if any(machine.address for machine in new):
+            atomic.put(Path(staging if token else out, AUTHORITY), URLS_FILE, _urls(out, members))
         for name in bundles:
             Path(staging, name).rename(out / name)
     atomic.fsync_directory(out)
@@ -115,7 +122,7 @@ def renew(out: Path, machines: Sequence[Machine]) -> None:
     members = [machine for machine in machines if machine.address]
     for machine in machines:
         atomic.make_directory(out / machine.name)
-        files = _bundle(authority, (out / AUTHORITY / REVOKED).read_bytes(), machine, members, None)
+        files = _bundle(out, authority, (out / AUTHORITY / REVOKED).read_bytes(), machine, members, None)
         _record_serials(out / AUTHORITY, machine.name, files)
         for file, content in files.items():
             atomic.put(out / machine.name, file, content)
@@ -154,10 +161,16 @@ def _read_authority(out: Path) -> certificates.Credential:
 
 
 def _bundle(
-    authority: certificates.Credential, revoked: bytes, machine: Machine, members: Sequence[Machine], token: str | None
+    out: Path,
+    authority: certificates.Credential,
+    revoked: bytes,
+    machine: Machine,
+    members: Sequence[Machine],
+    token: str | None,
 ) -> dict[str, bytes]:
     client = certificates.issue(authority, machine.name)
     files = {CA_CERTIFICATE: authority.certificate, CLIENT_CERTIFICATE: client.certificate, CLIENT_KEY: client.key}
+    files |= {NAME_FILE: f"{machine.name}\n".encode(), URLS_FILE: _urls(out, members, machine)}
     if machine.address is None:
         return files
     # etcd checks a peer's source address against its certificate. Between members on one machine that is 127.0.0.1.

@@ -49,7 +49,7 @@ from checkpointd.util.proc import machine_boot
 from checkpointd.wire.keys import KeyStore
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_HEARTBEAT_POLL: Final = 0.5  # s
+_POLL: Final = 0.5  # s
 _KEY_RENEWED: Final = "However, this host has a new key, and may have replaced the member in etcd. Repeat this command."
 
 
@@ -162,6 +162,23 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
     return changed, f"{name} {verb} ({count} host{'s' * (count > 1)}), {_location(host)}."
 
 
+def wait_for_quorum(request: JoinRequest, limit: float, factor: float, failed: Callable[[EtcdError], None]) -> None:
+    """Wait until etcd serves a read, and call `failed` before each retry. Raises EtcdError after `limit` s."""
+    deadline, patience = time.monotonic() + limit, min(limit, store.COMMAND_PATIENCE)
+    with EtcdClient(
+        request.endpoints, request.certificates, patience=patience, timeout=etcd.TIMEOUT * factor
+    ) as client:
+        while True:
+            try:
+                client.transaction((), [etcd.get(store.IDENTITY)], cluster_id=None)
+                return
+            except EtcdError as error:
+                if time.monotonic() >= deadline:
+                    raise
+                failed(error)
+                time.sleep(_POLL)
+
+
 def _location(host: Host) -> str:
     return f"with the address {','.join(host.addresses)}" + (f", in the zone {host.zone}" if host.zone else "")
 
@@ -238,7 +255,7 @@ def _require_down(client: EtcdClient, host: Host, timeout_factor: float) -> None
     while host.id in store.decode_state(store.read_snapshot(client, None).values).heartbeats:
         if time.monotonic() >= deadline:
             raise ClusterError(running.format("it renews its heartbeat in etcd"))
-        time.sleep(_HEARTBEAT_POLL)
+        time.sleep(_POLL)
 
 
 def _complete_replacement(cluster: ClusterStore, host: Host) -> str:
@@ -254,7 +271,7 @@ def _complete_replacement(cluster: ClusterStore, host: Host) -> str:
 
 
 def _read_certificates(directory: Path | None) -> dict[str, bytes]:
-    hint = "Pass this host's bundle from `checkpointd cluster certificates` as --certificates DIR."
+    hint = "Pass this host's bundle from `checkpointd cluster certificates`, or --certificates DIR."
     if directory is None:
         raise UsageError(f"An https:// URL needs a client certificate. {hint}")
     try:

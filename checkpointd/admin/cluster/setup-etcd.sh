@@ -8,6 +8,7 @@
 #   sh setup-etcd --renew              install the certificates and the revocation list, and restart the member
 #
 # Add --replace if etcd.service is already in use on this machine.
+# `checkpointd cluster join BUNDLE` runs this script. Its exit code is 3 if the member is already set up.
 # No data is deleted. DESTDIR is prepended to all paths.
 set -eu
 
@@ -63,7 +64,7 @@ list_members() {
     members=$(client "$others" member list 2>/dev/null) ||
         fail "No other member replies at $others. Nothing was changed. Run \`$allow=$address\` on each." \
             "Check that they run, and that this bundle is from their CA. If most members are lost," \
-            "restore etcd: see docs/guide/etcd.md."
+            "restore etcd: see checkpointd's guide to etcd."
     members=$(echo "$members" | tr -d ' ')
 }
 
@@ -156,6 +157,12 @@ configure() {
     mv "$config/etcd.env.new" "$config/etcd.env"
 }
 
+# Without the token, a member that loses its data cannot start a second cluster with the same ID.
+end_bootstrap() {
+    configure ETCD_INITIAL_CLUSTER_STATE=existing
+    rm -f "$bundle/token"
+}
+
 for program in etcd etcdctl; do
     command -v $program >/dev/null || fail "$program is not installed. Run \`apt install etcd-server etcd-client\`."
 done
@@ -168,7 +175,7 @@ peer=$(setting INITIAL_ADVERTISE_PEER_URLS)
 address=$(echo "$peer" | addresses)
 if command -v ip >/dev/null && ! ip route get "$address" 2>/dev/null | grep -q '^local '; then
     fail "This bundle is for $(setting NAME) at $address, and this machine does not have that address. Nothing was" \
-        "changed. Run the script of this machine's bundle."
+        "changed. Use this machine's bundle."
 fi
 check_revocations
 if [ "$*" = --renew ]; then
@@ -206,10 +213,15 @@ if [ -n "$backup" ]; then
         --initial-advertise-peer-urls="$peer" 2>&1) ||
         fail "Cannot restore $backup: $(echo "$output" | tail -n 1). Nothing was changed."
 elif has_data; then
-    fail "$data has data, so this member is already set up. Nothing was changed. Check \`systemctl status etcd\`."
+    cmp -s "$bundle/member.crt" "$config/member.crt" ||
+        fail "$data has the data of a member with another certificate. Nothing was changed. If this bundle was" \
+            "renewed, run \`sh $0 --renew\` first."
+    ! grep -q STATE=new "$config/etcd.env" || end_bootstrap # after an interrupted run
+    echo "The etcd member $(setting NAME) is already set up."
+    exit 3
 elif [ -z "$replace" ] && ! [ -e "$units/checkpointd.conf" ] && is_in_use; then
     fail "etcd.service has a configuration or data of its own. Nothing was changed. To run this member in its" \
-        "place, add --replace. The old data directory is kept."
+        "place, run \`sh $0 --replace\`. The old data directory is kept."
 elif [ -n "$lost" ]; then
     take_place
     rm -f "$bundle/token" # an unused copy of a first member's bundle still has it
@@ -277,8 +289,6 @@ until has_data; do
     [ $tenths -gt 0 ] || fail "etcd has not started. See \`journalctl -u etcd\`."
     sleep 0.1
 done
-# Without the token, a member that loses its data cannot start a second cluster with the same ID.
-configure ETCD_INITIAL_CLUSTER_STATE=existing
-rm -f "$bundle/token"
+end_bootstrap
 echo "The etcd member $(setting NAME) is running at $(setting ADVERTISE_CLIENT_URLS)."
 echo "It accepts only the members' addresses. For each other host, run \`$allow=ADDRESS\`."

@@ -139,7 +139,7 @@ def test_installed_package_provides_extensions_cli_completion_and_needrestart_ru
 
 def test_cluster_commands_name_missing_packages_and_work_with_debians(debian: Path) -> None:
     certificates = "checkpointd cluster certificates alpha=127.0.0.1 --out /root/bundles"
-    join = "checkpointd cluster join --etcd https://127.0.0.1:2379 --name alpha --certificates /root/bundles/alpha"
+    join = "checkpointd cluster join /root/bundles/alpha"
     assert "python3-cryptography" in inside(debian, f"! {certificates}", isolated=True)
     assert "python3-etcd3gw" in inside(debian, "! checkpointd cluster join --etcd http://localhost", isolated=True)
     inside(
@@ -155,8 +155,6 @@ def test_cluster_commands_name_missing_packages_and_work_with_debians(debian: Pa
     script = f"""
         {certificates}
         sh /root/bundles/alpha/setup-etcd --replace
-        . /etc/etcd/checkpointd/etcdctl.env
-        etcdctl --dial-timeout=60s --command-timeout=60s endpoint health
         {join}"""
     assert "alpha joined (1 host)" in inside(debian, script, isolated=True)
 

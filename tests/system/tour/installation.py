@@ -1,4 +1,4 @@
-"""The steps that precede all others: docs/guide/install.md, and the first sections of cluster.md.
+"""The steps that precede all others: docs/guide/install.md.
 
 The hosts a, b and c are the guides' alpha, beta and gamma. All daemons have their default options and timeouts.
 """
@@ -29,7 +29,6 @@ vif = ["bridge=guests,mac={MAC}"]
 disk = ["format=raw,vdev=xvda,access=rw,script=block-checkpointd,target={VOLUME}"]
 """
 MEMBERS = " ".join(f"{name}={LINK_NET}.{number}" for name, number in HOSTS.items())
-URLS = ",".join(f"https://{LINK_NET}.{number}:2379" for number in HOSTS.values())
 
 
 def boot_new_host(site: Site, host: Host) -> None:
@@ -53,7 +52,7 @@ def write_configuration(site: Site, config: str) -> None:
 
 def join(host: Host, bundle: str, options: str = "") -> None:
     addresses = f"{host.address},{SECOND_LINK_NET}.{HOSTS[host.name]}"
-    host.checkpointd(f"cluster join --etcd {URLS} --certificates {bundle} --address {addresses} {options}", "joined")
+    host.checkpointd(f"cluster join {bundle} --address {addresses} {options}", "joined")
 
 
 @step(after=None)
@@ -81,8 +80,7 @@ def boot(site: Site) -> None:
 def cluster(site: Site) -> None:
     """Two hosts form a cluster, with etcd members on both and on a third machine."""
     a, b, c = site.hosts
-    a.checkpointd(f"cluster certificates {MEMBERS} --out bundles", URLS)
+    a.checkpointd(f"cluster certificates {MEMBERS} --out bundles", "cluster join BUNDLE")
     a.run(f"scp -r bundles/b bundles/ca {b.address}:; scp -r bundles/c {c.address}:; cp -r bundles/a .")
-    in_parallel(lambda host: host.run(f"sh {host.name}/setup-etcd", "is running"), a, b, c)
-    in_parallel(lambda host: join(host, host.name), a, b)
+    in_parallel(lambda host: c.run("sh c/setup-etcd", "is running") if host is c else join(host, host.name), a, b, c)
     in_parallel(lambda host: host.run("sync"), a, b, c)

@@ -16,7 +16,6 @@ from tests.system.tour.installation import (
     FILE,
     MEMBERS,
     PVH,
-    URLS,
     UUID,
     VOLUME,
     boot_new_host,
@@ -92,8 +91,7 @@ def replace_host(site: Site) -> None:
     b.run("mkdir bundles; mv ca bundles")
     b.checkpointd(f"cluster certificates {MEMBERS.replace('a=', 'delta=')} --out bundles")
     b.run(f"scp -r bundles/delta {new.address}:")
-    new.run("sh delta/setup-etcd --in-place-of a")
-    join(new, "delta", "--name delta")
+    join(new, "delta", "--in-place-of a")
     assert site.protected_on(b)["standby"] == "delta"
     procedures.check_replica(site, new)
 
@@ -171,7 +169,7 @@ def zones(site: Site) -> None:
         (b, "--zone west", "--etcd-zone +c=ZONE"),
         (a, "--etcd-zone c=north", ""),
     ):
-        host.checkpointd(f"cluster join --etcd {URLS} {options}", "in the zone")
+        host.checkpointd(f"cluster join {options}", "in the zone")
         site.protected_on(a)
         a.checkpointd("status --wait protected | tr '\\n' ' '", f"DEGRADED.*{problem}" if problem else "HEALTHY")
     a.checkpointd("check web", "ok +zones")

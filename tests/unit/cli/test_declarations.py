@@ -119,7 +119,7 @@ def test_failure_after_a_change_is_one_json_object_and_is_recorded(
 # The switches and the commands that override no check. Every other one needs a row in the table of overrides.
 ORDINARY_SWITCHES = {
     *("--help", "--json", "--dry-run", "--watch", "--all", "--quiet", "--smallest", "--no-metrics"),
-    *("--wait", "--no-wait", "--no-start", "--shutdown", "--return-guests", "--pause", "--estimate"),
+    *("--wait", "--no-wait", "--no-start", "--shutdown", "--return-guests", "--pause", "--estimate", "--etcd-only"),
 }
 ORDINARY_COMMANDS = {
     "start",

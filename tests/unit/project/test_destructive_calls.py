@@ -67,7 +67,7 @@ REVIEWED = {
         "util.atomic": "O_TRUNC O_WRONLY ftruncate unlink",
     },
     "The operator names the path, and the file must be new or of the kind that is written.": {
-        "admin.cluster.bundles": "put put put put put rename rename",
+        "admin.cluster.bundles": "put put put put put put rename rename",
         "admin.snapshot.save": "replacing",
         "cli.diagnose": "O_WRONLY open open",
         "cli.stream": "replacing",

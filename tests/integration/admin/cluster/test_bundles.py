@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import signal
 import ssl
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, chdir, closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -80,6 +83,14 @@ class Machines:
         skip_if(missing("etcd", "etcdctl"))
         return self.shell(name, f"sh out/{name}/setup-etcd {options}")
 
+    def join(self, name: str, options: str = "") -> subprocess.CompletedProcess[str]:
+        skip_if(missing("etcd", "etcdctl"))
+        ports = " ".join(
+            f"--{kind}-port={port + ord(name)}" for port, kind in ((100, "agent"), (200, "control"), (300, "bulk"))
+        )
+        command = f"'{sys.executable}' -m checkpointd.cli.main cluster join out/{name} --state-dir={name}/state {ports}"
+        return self.shell(name, f"CHECKPOINTD_CONFIG=/dev/null CHECKPOINTD_TIMEOUT_FACTOR=5 {command} {options}")
+
     def etcdctl(self, name: str, arguments: str) -> subprocess.CompletedProcess[str]:
         return self.shell(name, f". {name}/etc/etcd/checkpointd/etcdctl.env; etcdctl {arguments}")
 
@@ -132,9 +143,64 @@ def test_three_members_start_from_bundles_and_accept_later_host(machines: Machin
     dropped = re.findall(r"(?m)^LogFilterPatterns=~(.*)", unit)
     warnings = re.findall(".*gRPC-gateway.*", (machines.directory / "c/log").read_text())
     assert [line for line in warnings if not any(each in line for each in dropped)] == [], "each request is logged"
-    assert "already set up" in machines.setup("a").stderr
+    assert "already set up" in machines.setup("a").stdout
     anonymous = f"--endpoints=https://{machines.address('a')}:2379 --cacert=out/a/ca.crt --command-timeout=1s"
     assert machines.shell("a", f"etcdctl {anonymous} get /key").returncode
+
+
+@pytest.mark.slow
+def test_join_with_bundles_waits_for_the_quorum_and_can_be_repeated(machines: Machines) -> None:
+    root = machines.directory
+    assert machines.certificates("abc") == 0
+    alone = machines.join("b", "--timeout=1ms")
+    assert (alone.returncode != 0, "stays set up. Repeat" in alone.stderr) == (True, True), alone
+    with ThreadPoolExecutor() as pool:
+        (root / "output").touch()
+        first = pool.submit(machines.join, "b", ">output")
+        until(lambda: first.done() or "no quorum yet" in (root / "output").read_text(), "the wait", 3 * TIMEOUT)
+        assert "is running" in machines.join("c", "--etcd-only").stdout
+        assert first.result().returncode == 0, first.result()
+    assert "a joined (2 hosts)" in machines.join("a").stdout
+    assert Membership.load(root / "c/state") is None
+    assert list(root.glob("out/*/token")) == []
+
+    # A host without a member gets the URLs of the first run.
+    assert machines.certificates("", "x") == 0
+    assert "x joined (3 hosts)" in machines.join("x").stdout
+    urls = [f"https://{machines.address(name)}:2379" for name in "abc"]
+    assert [sorted(Membership.require(root / name / "state").endpoints) for name in "abx"] == [urls] * 3
+
+    # A repetition neither restarts the member, nor returns to the URL of an expelled one.
+    pid = (root / "a/pid").read_text()
+    assert machines.join("a", f"--etcd={urls[0]},{urls[1]}").returncode == 0
+    assert json.loads(machines.join("a", "--json").stdout)["changed"] is False
+    assert ((root / "a/pid").read_text(), Membership.require(root / "a/state").endpoints) == (pid, tuple(urls[:2]))
+
+    machines.shell("c", "systemctl stop etcd")
+    assert machines.certificates("ab", f"d={machines.address('c')}") == 0
+    assert "Add --in-place-of NAME" in machines.join("d").stderr
+    replaced = machines.join("d", "--in-place-of c")
+    assert "d joined (4 hosts)" in replaced.stdout, replaced
+
+
+def test_setup_again_ends_an_interrupted_bootstrap_and_refuses_another_bundle(machines: Machines) -> None:
+    machines.certificates("a")
+    (machines.directory / "bin/systemctl").write_text(
+        '#!/bin/sh\n[ "$1" != start ] || { mkdir -p "$DESTDIR/var/lib/etcd/checkpointd/member/wal"; exit 1; }\n'
+    )
+    assert [machines.setup("a").returncode for _ in range(2)] == [1, 3]
+    assert "TOKEN" not in (machines.directory / "a/etc/etcd/checkpointd/etcd.env").read_text()
+    assert not (machines.directory / "out/a/token").exists()
+    machines.certificates("a", "--renew")
+    assert "--renew` first" in machines.join("a").stderr
+
+
+@pytest.mark.parametrize("arguments", ["", "out", "out/x --etcd-only", "out/x --in-place-of a", "out/a --etcd ftp://a"])
+def test_join_with_bad_input_changes_nothing(machines: Machines, arguments: str) -> None:
+    machines.certificates("a", "x")
+    with chdir(machines.directory):
+        assert main(["cluster", "join", *arguments.split(), "--state-dir=state"]) == 2
+    assert not (machines.directory / "state/cluster").exists()
 
 
 def test_member_accepts_only_the_members_addresses(machines: Machines, capsys: pytest.CaptureFixture[str]) -> None:
@@ -364,7 +430,7 @@ def test_certificates_for_later_member_prints_replacement(
     machines.certificates("abc")
     assert "--in-place-of" not in capsys.readouterr().out
     machines.certificates("abd")
-    assert "`sh d/setup-etcd --in-place-of OLD`" in capsys.readouterr().out
+    assert "`--in-place-of OLD`" in capsys.readouterr().out
 
 
 def test_setup_on_wrong_machine_changes_nothing(machines: Machines) -> None:

@@ -17,8 +17,8 @@ READ_ONLY = (
     *("status", "check", "history", "runbook", "diagnose", "guest list", "disk list"),
     *("keys show", "keys list", "stream show", "stream verify", "stream copy"),
 )
-# These select the output or a directory, and permit nothing.
-NEUTRAL = ("--help", "--json", "--no-metrics", "--dry-run", "--state-dir", "--run-dir", "--namespace")
+# These select the output, a directory or a part of the command, and permit nothing.
+NEUTRAL = ("--help", "--json", "--no-metrics", "--dry-run", "--state-dir", "--run-dir", "--namespace", "--etcd-only")
 # An option with a value is a setting, unless it or its command has such a name.
 OVERRIDE = re.compile("force|overwrite|purge|discard|destroy|delete|replace|accept|unsafe")
 

@@ -1,0 +1,55 @@
+"""Reads this machine's bundle for `cluster join`, and runs its script. bundles.py writes it, and needs cryptography."""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from checkpointd.cluster.membership import CLIENT_CERTIFICATE, Membership
+from checkpointd.util.errors import ClusterError, UsageError
+
+NAME_FILE: Final = "name"
+URLS_FILE: Final = "urls"
+SCRIPT: Final = "setup-etcd"
+_ALREADY_SET_UP: Final = 3  # an exit code of the script
+
+
+@dataclass(frozen=True, slots=True)
+class OwnBundle:
+    directory: Path
+    name: str
+    urls: str  # as for --etcd
+    has_member: bool
+
+    @classmethod
+    def read(cls, directory: Path) -> OwnBundle:
+        """Raises UsageError if the directory is not a bundle."""
+        try:
+            name, urls = ((directory / each).read_text(errors="replace").strip() for each in (NAME_FILE, URLS_FILE))
+        except OSError as error:
+            raise UsageError(
+                f"Cannot read {error.filename}: {error.strerror}. Nothing was changed. Pass this machine's directory "
+                "from `checkpointd cluster certificates`."
+            ) from error
+        return cls(directory, name, urls, (directory / SCRIPT).exists())
+
+    def is_installed(self, membership: Membership) -> bool:
+        """Return whether the host already uses the certificate of this bundle."""
+        with suppress(OSError):
+            own, stored = (each / CLIENT_CERTIFICATE for each in (self.directory, membership.directory))
+            return own.read_bytes() == stored.read_bytes()
+        return False
+
+    def set_up_member(self, in_place_of: str | None) -> tuple[bool, str]:
+        """Configure and start the etcd member. Return whether it is new, and sentences for the operator. Raises
+        ClusterError with the script's message.
+        """
+        options = ("--in-place-of", in_place_of) if in_place_of else ()
+        command = ["sh", str((self.directory / SCRIPT).absolute()), *options]
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+        if done.returncode not in (0, _ALREADY_SET_UP):
+            raise ClusterError(" ".join((done.stdout + done.stderr).split()) or f"{SCRIPT} has failed. Repeat it.")
+        return done.returncode == 0, done.stdout.strip()
