@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -413,3 +414,8 @@ def test_every_alert_fires_in_some_scenario() -> None:
     named = set(re.findall(r"- alert: Checkpointd(\w+)", RULES.read_text()))
     in_overview = {alert for each in OUTAGES.values() for alert, _ in each.alerts}
     assert named == in_overview.union(*(alerts for _, expected in SCENARIOS.values() for alerts in expected.values()))
+
+
+def test_shipped_configuration_is_valid_with_the_rules(tmp_path: Path) -> None:
+    shutil.copy(RULES, tmp_path / "checkpointd-alerts.yml")
+    promtool("check", "config", str(shutil.copy(RULES.with_name("prometheus.yml"), tmp_path)))
