@@ -15,7 +15,7 @@ ROOT = HERE.parents[2]  # the checkout
 DOM0_FILES = HERE / "dom0"  # part of the image
 TOOLS = HERE / "tools"  # installed into running hosts
 GUEST_FILES = ROOT / "tests/system/xen/guest"
-MANUAL = ROOT / "docs/guide/install.md"  # the lab installs the packages that this document lists
+MANUAL = ROOT / "CONTRIBUTING.md"  # the lab installs the packages that this document lists
 ENVIRONMENT = "CHECKPOINTD_LAB_DIR"
 
 HOSTS = {"a": 1, "b": 2, "c": 3}  # name: last byte of its address on the replication links
