@@ -405,9 +405,9 @@ class PrimaryMachine:
 
     def _on_tick(self, event: e.Tick) -> None:
         self._set_policy(self.policy.at(self._now))
-        if (policy := self.policy.allowing_for(event.round_trip_ns)) is not self.policy:
-            self.policy = policy
-            self._emit(e.Warn(problems.peer_timeout_raised(event.round_trip_ns, policy.peer_timeout_ns)))
+        before, self.policy = self.policy, self.policy.allowing_for(event.round_trip_ns)
+        if self.policy.raised_ns > before.raised_ns:
+            self._emit(e.Warn(problems.peer_timeout_raised(event.round_trip_ns, self.policy.peer_timeout_ns)))
         if self._shutdown is not None:
             self._tick_shutdown(self._shutdown)
             return

@@ -62,6 +62,7 @@ class PrimaryPolicy:
     invalidate_timeout_ns: int = INVALIDATE_TIMEOUT_NS
     retry_interval_ns: int = 500_000_000  # for unanswered requests, which a broken connection may have lost
     deferred: tuple[DeferredLimit, ...] = ()  # see changed_to()
+    raised_ns: int = 0  # the part of `peer_timeout_ns` that allowing_for() has added
 
     @property
     def buffered_suspend_timeout_ns(self) -> int | None:
@@ -112,6 +113,7 @@ class PrimaryPolicy:
         due: dict[str, Any] = {each.field: each.ns for each in self.deferred if now >= each.applies_at}
         if not due:
             return self
+        due["raised_ns"] = 0 if "peer_timeout_ns" in due else self.raised_ns
         return replace(self, deferred=tuple(each for each in self.deferred if each.field not in due), **due)
 
     def _time_limits(self) -> dict[str, int]:
@@ -126,10 +128,12 @@ class PrimaryPolicy:
 
     def allowing_for(self, round_trip_ns: int) -> PrimaryPolicy:
         """Return this policy with a peer timeout of at least a few round trips, so that one lost packet does not make a
-        distant secondary count as unreachable.
+        distant secondary count as unreachable. The timeout falls again if the secondary was only overloaded.
         """
-        min_ns = ROUND_TRIPS_LOST * round_trip_ns
-        return self if min_ns <= self.peer_timeout_ns else replace(self, peer_timeout_ns=min_ns)
+        base_ns = self.peer_timeout_ns - self.raised_ns
+        raised_ns = max(ROUND_TRIPS_LOST * round_trip_ns - base_ns, 0) if round_trip_ns else self.raised_ns
+        is_same = raised_ns == self.raised_ns
+        return self if is_same else replace(self, peer_timeout_ns=base_ns + raised_ns, raised_ns=raised_ns)
 
 
 def primary_policy(options: PrimaryOptions, domain: Domain, sizes: Sizes) -> PrimaryPolicy:

@@ -26,8 +26,8 @@ class FailureDetector:
 
     def __init__(self, timeout_ns: int, stuck_ns: int, tick_ns: int, now_ns: int) -> None:
         """The peer is unreachable after `timeout_ns` without a message, and stuck after `stuck_ns` without progress."""
-        self.timeout_ns = timeout_ns
-        self._min_timeout_ns = timeout_ns  # independent of the heartbeat interval; grows with the round-trip time
+        self.timeout_ns = self._configured_ns = timeout_ns
+        self._min_timeout_ns = timeout_ns  # independent of the heartbeat interval; follows the round-trip time
         self.last_message_ns = now_ns
         self.stalls = 0  # of this process
         self._stuck_ns = stuck_ns
@@ -57,13 +57,12 @@ class FailureDetector:
         self._heartbeat = (count, sent_ns)
 
     def extend_for_round_trip(self, round_trip_ns: int) -> bool:
-        """Extend the timeout for a distant peer. Return whether that was necessary."""
-        needed_ns = ROUND_TRIPS_LOST * round_trip_ns
-        if needed_ns <= self._min_timeout_ns:
-            return False
-        self._min_timeout_ns = needed_ns
-        self.timeout_ns = max(self.timeout_ns, needed_ns)
-        return True
+        """Extend the timeout while the peer seems distant. Return whether it has grown. 0: not known."""
+        before_ns = self._min_timeout_ns
+        if round_trip_ns:
+            self._min_timeout_ns = max(self._configured_ns, ROUND_TRIPS_LOST * round_trip_ns)
+            self.timeout_ns = max(self.timeout_ns, self._min_timeout_ns)
+        return self._min_timeout_ns > before_ns
 
     def on_progress(self, progress: int, phase: int, now_ns: int) -> None:
         """Record the position of the peer's epoch loop, from a heartbeat."""

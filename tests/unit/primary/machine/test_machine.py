@@ -698,3 +698,12 @@ def test_checkpoint_limits_suspend_time_only_if_output_is_buffered() -> None:
 def test_allowing_for_raises_timeout_to_three_round_trips() -> None:
     assert BASE.allowing_for(300 * MS) is BASE
     assert BASE.allowing_for(700 * MS).peer_timeout_ns == 2100 * MS
+
+
+def test_timeout_that_an_overloaded_secondary_has_raised_falls_with_the_round_trip() -> None:
+    raised = BASE.allowing_for(7000 * MS)
+    assert raised.allowing_for(0) is raised, "not known after a reconnection"
+    assert raised.allowing_for(700 * MS).peer_timeout_ns == 2100 * MS
+    assert raised.allowing_for(MS) == BASE
+    reloaded = raised.changed_to(BASE, 0).allowing_for(8000 * MS).at(BASE.peer_timeout_ns)
+    assert reloaded.allowing_for(MS) == BASE

@@ -194,3 +194,11 @@ def test_lost_peer_is_not_stuck_before_a_long_timeout(listener: Listener) -> Non
     listener.run(100, heartbeats=True, progress=True)
     assert listener.run(2 * STUCK // MS) == 0
     assert listener.detector.idle_for(listener.now) == 0
+
+
+def test_timeout_that_an_overload_has_raised_falls_with_the_round_trip() -> None:
+    detector = FailureDetector(1000 * MS, 20_000 * MS, 50 * MS, 0)
+    for count, (round_trip_ms, timeout_ms) in enumerate([(7000, 21_000), (0, 21_000), (1, 21_000), (1, 1000)], 1):
+        detector.on_heartbeat(count, count * 50 * MS)
+        detector.extend_for_round_trip(round_trip_ms * MS)
+        assert detector.timeout_ns == timeout_ms * MS
