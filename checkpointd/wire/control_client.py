@@ -118,8 +118,11 @@ class ControlLink:
         self._wake.set()
         return True
 
-    def set_periods(self, heartbeat_s: float, probe_s: float) -> None:
-        """Change the time between two heartbeats, and between two probes. Thread-safe."""
+    def set_periods(self, heartbeat_s: float, probe_s: float, peer_timeout_ns: int = 0) -> None:
+        """Change the time between two heartbeats, and between two probes. `peer_timeout_ns` allows rarer heartbeats
+        while their replies are late. Thread-safe.
+        """
+        self._session.peer_timeout_ns = peer_timeout_ns
         self._heartbeat_ns, self._probe_ns = round(heartbeat_s * 1e9), round(probe_s * 1e9)
         self._wake.set()
 
@@ -162,6 +165,11 @@ class ControlLink:
     def round_trip_ns(self) -> int:
         """The shortest round trip to the secondary on this connection; 0: not known yet."""
         return self._session.round_trip_ns
+
+    @property
+    def delay_ns(self) -> int:
+        """By how much recent round trips have exceeded the shortest."""
+        return self._session.delay_ns
 
     @property
     def session(self) -> int:

@@ -6,6 +6,7 @@ control_client.py drives it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -26,6 +27,10 @@ REPLY_TIMEOUT_MAX_NS: Final = 60_000_000_000
 TIMEOUT_DECAY: Final = 4  # while replies arrive, the timeout shrinks by the elapsed time divided by this
 BLOCKED_RETRY_NS: Final = 20_000_000  # until the next attempt, if a connected socket does not accept a message
 ROUND_TRIPS: Final = 20  # heartbeats that must be answered before their shortest round trip is reported
+# Heartbeats must not take all of a slow link, or of a busy secondary. So their period is this many times the delay of
+# their replies, up to this many usual periods, and up to this fraction of either host's timeout.
+STRETCH: Final = 4
+DELAY_DECAY: Final = 0.9  # of the longest recent delay, with each reply
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,9 @@ class ControlSession:
         self.rtt_ns: int | None = None  # of the last answered heartbeat; the link's thread clears it
         self._replies = 0  # heartbeats answered on this connection
         self._shortest_ns = 0  # the shortest of their round trips
+        self.delay_ns = 0  # by which recent ones have exceeded that, in the queues of the link and of the secondary
+        self.peer_timeout_ns = 0  # the primary's; the link's owner sets it
+        self._secondary_timeout_ns = math.inf  # as in the last HELLO_ACK
 
     @property
     def session_and_term(self) -> tuple[int, int]:
@@ -153,12 +161,14 @@ class ControlSession:
 
     def sent(self, message: Hello | Heartbeat, now: int) -> None:
         if isinstance(message, Hello):
-            self._hello_at = now + HELLO_RETRY_NS
+            self._hello_at = now + HELLO_RETRY_NS + self.delay_ns
         else:
             self._count = message.count
-            self._heartbeat_at += self._heartbeat_ns
+            most_ns = min(self.peer_timeout_ns, self._secondary_timeout_ns) / STRETCH
+            stretched_ns = min(STRETCH * min(self.delay_ns, self._heartbeat_ns), most_ns)
+            self._heartbeat_at += (period_ns := max(self._heartbeat_ns, round(stretched_ns)))
             if self._heartbeat_at <= now:  # late: do not send a burst to make up for it
-                self._heartbeat_at = now + self._heartbeat_ns
+                self._heartbeat_at = now + period_ns
 
     def blocked(self, message: Hello | Heartbeat, now: int) -> None:
         """Record that the socket did not accept the message, which makes it due again soon."""
@@ -206,10 +216,13 @@ class ControlSession:
         match message:
             case HelloAck():
                 self._accepted, self._hello_at, self.accepted_version = True, None, header.version
+                self._secondary_timeout_ns = message.peer_timeout_ns
             case Refused():
                 self._refused, self._hello_at = True, None
             case HeartbeatAck():
                 self.rtt_ns = max(0, now - message.sent_ns)
                 self._shortest_ns = min(self.rtt_ns, self._shortest_ns) if self._replies else self.rtt_ns
+                delay_ns = min(self.rtt_ns - self._shortest_ns, REPLY_TIMEOUT_NS)  # a longer one is an outage
+                self.delay_ns = max(delay_ns, int(DELAY_DECAY * self.delay_ns))
                 self._replies += 1
         return message

@@ -36,6 +36,7 @@ class Tick:
     storage_waiting: bool = False  # requests to a volume of this host make no progress, so the guest may not suspend
     _: KW_ONLY
     transmitted: int = 0  # like `sent`, but confirmed by its kernel, and so also in the middle of a message
+    delay_ns: int = 0  # by which recent round trips have exceeded `round_trip_ns`: the link or the secondary is busy
     peer_storage_responds: bool = False  # as in the last HEARTBEAT_ACK
     write_window: int | None = None  # the same
     device_model_waiting: bool = False  # it keeps the guest from suspending, and is not flushing writes

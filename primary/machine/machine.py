@@ -66,7 +66,9 @@ if TYPE_CHECKING:
 # --peer-timeout is multiplied by this while the secondary has no epoch and no output is buffered. On a slow link, as
 # between hosts that have just booted, a full sync that is interrupted at every timeout might never complete.
 FULL_SYNC_TIMEOUT_FACTOR = 10
-# The same for the secondary to accept a session while output is buffered. It covers one repeated HELLO.
+# A secondary that is short of CPU time needs many turns of its loop for a part, each as long as a heartbeat's delay.
+TURNS_PER_PART = 30
+# Times --peer-timeout, for the secondary to accept a session while output is buffered. It covers one repeated HELLO.
 BLOCKED_CONNECT_TIMEOUT_FACTOR = 2
 # ns; the first and the longest delay before retrying a session that was refused for a temporary cause.
 FIRST_RETRY_NS = 1_000_000_000
@@ -120,6 +122,7 @@ class PrimaryMachine:
         self._earlier_epoch: int | None = None  # of a replica from before this session that has all released output
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
+        self._has_resumed = False  # the session was resumed, and no epoch has been acked since
         self._ungated = ungated
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
@@ -233,6 +236,11 @@ class PrimaryMachine:
     def sync_may_wait(self) -> bool:
         """Whether a sync may be queued and limited, because no client waits for it."""
         return not self.output.buffering and self.state is PrimaryState.SYNCING
+
+    @property
+    def allowance_ns(self) -> int:
+        """What is added to the timeouts of a part, because the secondary replies late and no client waits for it."""
+        return TURNS_PER_PART * self._last_tick[0].delay_ns if self.sync_may_wait else 0
 
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
@@ -457,7 +465,8 @@ class PrimaryMachine:
         age_ns, timeout_ns = self._now - last_contact_ns, self.policy.peer_timeout_ns
         if age_ns > timeout_ns:
             self._next.stall.suspend(self._now)
-            self._delay_limit.postpone(self._now)
+            if not self._has_resumed:  # a secondary that keeps returning must not block the output for ever
+                self._delay_limit.postpone(self._now)
         elif self.peer_up:
             self._next.stall.resume(self._now)
         factor = 1 if self.acked_epoch is not None or self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
@@ -492,13 +501,13 @@ class PrimaryMachine:
         if self.state is PrimaryState.PROTECTED and self._is_overdue:
             self._enter(PrimaryState.SYNCING, self.suspend_problem or problems.checkpoint_overdue(self.acked_epoch))
         if self.peer_up and head and head.delivered:
-            if self._now - head.delivered_ns > self.policy.ack_timeout_ns:
+            if self._now - head.delivered_ns > self.policy.ack_timeout_ns + self.allowance_ns:
                 self._disconnect(problems.ack_timeout(head.epoch))
             elif self._now - head.queried_ns > self.policy.retry_interval_ns:
                 self._emit(head.query(self._now))
         # Fetching digests has a separate timeout (primary/send/sender.py).
         capturing = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
-        if capturing and self._next.stall.expired(self._now):
+        if capturing and self._next.stall.expired(self._now - self.allowance_ns):
             self._abort(problems.STALLED)
 
     def _peer_progressed(self) -> None:
@@ -548,6 +557,7 @@ class PrimaryMachine:
     def _resume_session(self) -> None:
         """Continue with the parts in flight: the secondary has reconnected with its memory intact."""
         if self.state is PrimaryState.DISCONNECTED:
+            self._has_resumed = True
             current = self.acked_epoch is not None and not self._is_overdue
             self._enter(PrimaryState.PROTECTED if current else PrimaryState.SYNCING, problems.PEER_RECONNECTED)
         self._in_flight.reset_timers(self._now)
@@ -710,7 +720,7 @@ class PrimaryMachine:
         if head.closed is not None:
             self._emit(e.ReleaseOutput(head.closed))  # first, because clients are waiting
         self._emit(e.ClearDirty(head.arena, head.epoch))
-        self.acked_epoch, self._retry_after_ns = head.epoch, FIRST_RETRY_NS
+        self.acked_epoch, self._retry_after_ns, self._has_resumed = head.epoch, FIRST_RETRY_NS, False
         self._delay_limit.acked(self._now)
         self.scheduler.acked(self._now - head.staged_ns, self._now)
         if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
@@ -772,7 +782,8 @@ class PrimaryMachine:
         if self._switchover.ends_capture:  # it has its own limit, and a yield needs the replica
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         elif waiting_ns:
-            waiting_ns = self.flow.waited(waiting_ns, self._now)
+            reply_ns = min(2 * self._last_tick[0].delay_ns, limit_ns // 2)  # for INVALIDATE; its delay may double
+            waiting_ns = self.flow.waited(waiting_ns, self._now) + reply_ns
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
             waiting_ns += limit_ns  # the client would wait that long in vain
         if self._invalidation is not None:

@@ -73,6 +73,7 @@ class Sender:
         """`round_trip_ns` returns that of the control link."""
         self.compressor = compressor
         self.deadline = NEVER  # when the loop has to call step()
+        self.allowance_ns = 0  # added to its timeouts; see PrimaryMachine.allowance_ns
         self.sent_bytes = self.staged_bytes = 0  # total payload after and before compression
         self._link = link
         self._report = events.put
@@ -239,7 +240,7 @@ class Sender:
         if self._carried != before:  # a message takes 8 s at 1 Mb/s
             self._waited_ns = LATE_ACK_NS
         timeout = CONNECT_TIMEOUT if self._link.problem else SEND_TIMEOUT if self._part else DIGESTS_TIMEOUT
-        if self._waited_ns >= timeout * 1e9:
+        if self._waited_ns >= timeout * 1e9 + self.allowance_ns:
             why = self._link.problem or "the secondary does not reply"
             raise CheckpointdError(f"no data was delivered for {timeout:.0f} s: {why}")
 

@@ -199,3 +199,29 @@ def test_round_trip_is_minimum_of_replies() -> None:
     assert session.round_trip_ns == 700 * MS
     session.connect(10 * REPLY_TIMEOUT_NS)
     assert session.round_trip_ns == 0, "another connection may take another route"
+
+
+@pytest.mark.parametrize(
+    ("delay_ms", "primary_ms", "secondary_ms", "period_ms"),
+    [
+        (5, 9000, 9000, 100),
+        (50, 9000, 9000, 200),
+        (900, 9000, 9000, 400),
+        (900, 1000, 9000, 250),
+        (900, 9000, 300, 100),
+    ],
+)
+def test_late_replies_make_heartbeats_rarer_within_both_timeouts(
+    delay_ms: int, primary_ms: int, secondary_ms: int, period_ms: int
+) -> None:
+    session, now = opened(), 1000 * MS
+    session.peer_timeout_ns = primary_ms * MS
+    receive(session, replace(HELLO_ACK, peer_timeout_ns=secondary_ms * MS))
+    receive(session, HeartbeatAck(1, now - MS, None), now)
+    receive(session, HeartbeatAck(2, now - MS - delay_ms * MS, None), now)
+    send_all(session, now)
+    assert session.wait_ns(now) == period_ms * MS
+    for count in range(3, 43):
+        receive(session, HeartbeatAck(count, now - MS, None), now)
+    send_all(session, 2 * now)
+    assert session.wait_ns(2 * now) == BEAT

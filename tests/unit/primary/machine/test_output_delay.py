@@ -13,7 +13,7 @@ from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.output_delay import BACKOFF_NS, BACKOFF_RESET_NS, RECONNECT_GRACE_NS
 from checkpointd.primary.machine.scheduler import Fixed
-from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, protected, send_next
+from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, protected, send_next, welcomed
 
 LIMIT = BASE.max_output_delay_ns
 
@@ -180,3 +180,31 @@ def test_suspend_timeout_without_buffered_packets_keeps_replica() -> None:
     machine = protected()
     steps = machine.handle(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS), 2100 * MS)
     assert e.SendInvalidate not in kinds(steps)
+
+
+@pytest.mark.parametrize(("delay_ms", "waited_ms"), [(0, 4500), (600, 3300), (3000, 2000)])
+def test_invalidation_starts_earlier_if_its_reply_will_be_late(delay_ms: int, waited_ms: int) -> None:
+    machine, now = protected(ack_timeout_ns=10_000 * MS), 5200 * MS
+    send_next(machine)
+    for waiting_ms, is_due in ((waited_ms, False), (waited_ms + 1, True)):
+        steps = machine.handle(e.Tick(now, waiting_ns=waiting_ms * MS, delay_ns=delay_ms * MS), now)
+        assert (e.SendInvalidate in kinds(steps)) is is_due
+
+
+def test_secondary_that_keeps_returning_without_an_ack_gets_one_grace() -> None:
+    machine = protected(ack_timeout_ns=60_000 * MS)
+    send_next(machine)
+    for now, is_due in ((3000 * MS, False), (6000 * MS, True)):
+        machine.handle(e.Tick(now - 2000 * MS, waiting_ns=now), now)
+        assert machine.state is p.PrimaryState.DISCONNECTED
+        machine.handle(e.HelloAcked(same_process=True, has_image=True, has_replica=True), now)
+        assert (e.SendInvalidate in kinds(tick_waiting(machine, now + MS))) is is_due
+
+
+@pytest.mark.parametrize(("delay_ms", "is_kept"), [(0, False), (500, True)])
+def test_sync_waits_longer_for_an_ack_only_while_heartbeats_are_late(delay_ms: int, is_kept: bool) -> None:
+    machine, now = welcomed(), 3 * BASE.ack_timeout_ns
+    machine.handle(e.Staged(0, 3, 3), 0)
+    machine.handle(e.Sent(machine.epoch, 0), MS)
+    machine.handle(e.Tick(now, delay_ns=delay_ms * MS), now)
+    assert machine.state is (p.PrimaryState.SYNCING if is_kept else p.PrimaryState.DISCONNECTED)
