@@ -79,7 +79,7 @@ GUEST_POLL_NS = 1_000_000_000  # how often to check that a promoted guest still 
 EVENTS_LOGGED = 20  # with an alarm that indicates a bug
 # ns between two runs of the monitors, each of which publishes the status. With the tick, that is four times a second.
 MONITOR_NS = 200_000_000
-# In READY_STATES, these frequent events are published only if they change the guest's _condition().
+# In READY_STATES and during a sync, these frequent events are published only if they change the guest's _condition().
 ROUTINE_EVENTS = {
     ev.Tick,
     ev.MessageReceived,
@@ -594,7 +594,7 @@ class GuestDriver:
         if type(event) not in ROUTINE_EVENTS:
             event = self._prepare(event)
             self._status_changed, self._monitors_due_ns = True, 0
-        self._status_changed |= before not in READY_STATES
+        self._status_changed |= before not in READY_STATES and before is not SecondaryState.SYNCING
         instructions = machine.handle(event)
         self.trace.record(event, instructions, machine.state, routine=type(event) is ev.HeartbeatReceived)
         for instruction in instructions:
