@@ -174,7 +174,6 @@ class PrimaryService:
             storage_responds=self._storage.responds if self._storage else lambda: True,
             clock=clock,
         )
-        self._control.set_periods(options.heartbeat / 1e9, _probe_seconds(options), options.peer_timeout)
         self._comparer: RegionComparer | None = None
         self._paths: VolumePathMonitor | None = None
         self._content: ContentResponder | None = None
@@ -501,6 +500,7 @@ class PrimaryService:
         if self._exit_status is None:
             self._colo.update()
         self._sender.allowance_ns = self._machine.allowance_ns
+        self._control.set_peer_timeout(self._machine.peer_timeout_ns)
         self._reporter.observe_epochs()
         self._has_changed |= self._metrics.alarms != self._reporter.snapshot.alarms  # any thread may raise one
         now = self._clock()
@@ -529,7 +529,7 @@ class PrimaryService:
             policy = primary_policy(options, self._domain, self._sizing.sizes)
             self._peer.change_settings(_settings(options, policy, self._peer.settings.network), now)
             self._network_monitor.follow(self._attachments, self._peer.settings.network)
-            self._control.set_periods(options.heartbeat / 1e9, _probe_seconds(options), options.peer_timeout)
+            self._control.set_periods(options.heartbeat / 1e9, _probe_seconds(options))
             self._fencer.reconfigure(options)
             self._sender.compressor.mode = options.compression
             self._memory.suspend_timeout_ns = options.suspend_timeout

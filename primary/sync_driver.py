@@ -111,7 +111,7 @@ class SyncDriver:
         if now - read_ns >= sync_queue.EXPIRY_NS:
             neighbours = {}
         if now >= self._due_ns:
-            self._due_ns = now + PERIOD_NS
+            self._due_ns = now + min(PERIOD_NS + self._machine.sync_delay_ns, sync_queue.EXPIRY_NS // 3)
             # While it waits for its secondary, this host can send to another one.
             self._publish(_LEAVE if remote and remote.ahead else request, request, now)
         local = sync_queue.grant(self._uuid, {**neighbours, self._uuid: request}, rate)

@@ -118,11 +118,12 @@ class ControlLink:
         self._wake.set()
         return True
 
-    def set_periods(self, heartbeat_s: float, probe_s: float, peer_timeout_ns: int = 0) -> None:
-        """Change the time between two heartbeats, and between two probes. `peer_timeout_ns` allows rarer heartbeats
-        while their replies are late. Thread-safe.
-        """
-        self._session.peer_timeout_ns = peer_timeout_ns
+    def set_peer_timeout(self, timeout_ns: int) -> None:
+        """Allow rarer heartbeats within this timeout, while their replies are late. Thread-safe."""
+        self._session.peer_timeout_ns = timeout_ns
+
+    def set_periods(self, heartbeat_s: float, probe_s: float) -> None:
+        """Change the time between two heartbeats, and between two probes. Thread-safe."""
         self._heartbeat_ns, self._probe_ns = round(heartbeat_s * 1e9), round(probe_s * 1e9)
         self._wake.set()
 

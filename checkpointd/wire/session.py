@@ -28,8 +28,9 @@ TIMEOUT_DECAY: Final = 4  # while replies arrive, the timeout shrinks by the ela
 BLOCKED_RETRY_NS: Final = 20_000_000  # until the next attempt, if a connected socket does not accept a message
 ROUND_TRIPS: Final = 20  # heartbeats that must be answered before their shortest round trip is reported
 # Heartbeats must not take all of a slow link, or of a busy secondary. So their period is this many times the delay of
-# their replies, up to this many usual periods, and up to this fraction of either host's timeout.
+# their replies, up to this fraction of either host's timeout.
 STRETCH: Final = 4
+MAX_PERIODS: Final = 12  # usual ones, however long the timeouts are; the secondary's reports arrive that late
 DELAY_DECAY: Final = 0.9  # of the longest recent delay, with each reply
 
 
@@ -58,7 +59,7 @@ class ControlSession:
     ) -> None:
         """`fitness` and `storage_responds` return what the next heartbeat reports."""
         self._fitness, self._storage_responds = fitness, storage_responds
-        self._heartbeat_ns = heartbeat_ns
+        self._heartbeat_ns = self._period_ns = heartbeat_ns  # the usual time between two heartbeats, and the last
         self._hello: Hello | None = None
         self._hello_at: int | None = None  # when HELLO is due; None: it is answered
         self._heartbeat_at = 0  # when the next heartbeat is due
@@ -164,11 +165,13 @@ class ControlSession:
             self._hello_at = now + HELLO_RETRY_NS + self.delay_ns
         else:
             self._count = message.count
+            delay_ns = max(self.delay_ns, now - self._period_ns - self._received_at)  # or no reply has arrived yet
             most_ns = min(self.peer_timeout_ns, self._secondary_timeout_ns) / STRETCH
-            stretched_ns = min(STRETCH * min(self.delay_ns, self._heartbeat_ns), most_ns)
-            self._heartbeat_at += (period_ns := max(self._heartbeat_ns, round(stretched_ns)))
+            stretched_ns = min(STRETCH * delay_ns, MAX_PERIODS * self._heartbeat_ns, most_ns)
+            self._period_ns = max(self._heartbeat_ns, round(stretched_ns))
+            self._heartbeat_at += self._period_ns
             if self._heartbeat_at <= now:  # late: do not send a burst to make up for it
-                self._heartbeat_at = now + period_ns
+                self._heartbeat_at = now + self._period_ns
 
     def blocked(self, message: Hello | Heartbeat, now: int) -> None:
         """Record that the socket did not accept the message, which makes it due again soon."""

@@ -123,6 +123,7 @@ class PrimaryMachine:
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
         self._has_resumed = False  # the session was resumed, and no epoch has been acked since
+        self._sync_acked_ns = 0  # the last ack of an unbuffered sync; the timeout is short again soon afterwards
         self._ungated = ungated
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
@@ -238,9 +239,20 @@ class PrimaryMachine:
         return not self.output.buffering and self.state is PrimaryState.SYNCING
 
     @property
+    def peer_timeout_ns(self) -> int:
+        """The time without a message after which the secondary is lost."""
+        factor = 1 if self.acked_epoch is not None or self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
+        return factor * self.policy.peer_timeout_ns
+
+    @property
+    def sync_delay_ns(self) -> int:
+        """Tick.delay_ns, if no client waits for the secondary. A sync repeats its requests that much later."""
+        return self._last_tick[0].delay_ns if self.sync_may_wait else 0
+
+    @property
     def allowance_ns(self) -> int:
-        """What is added to the timeouts of a part, because the secondary replies late and no client waits for it."""
-        return TURNS_PER_PART * self._last_tick[0].delay_ns if self.sync_may_wait else 0
+        """What is added to the timeouts of a part."""
+        return TURNS_PER_PART * self.sync_delay_ns
 
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
@@ -469,8 +481,7 @@ class PrimaryMachine:
                 self._delay_limit.postpone(self._now)
         elif self.peer_up:
             self._next.stall.resume(self._now)
-        factor = 1 if self.acked_epoch is not None or self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
-        if self.peer_up and age_ns > timeout_ns * factor:
+        if self.peer_up and min(age_ns, self._now - self._sync_acked_ns) > self.peer_timeout_ns:
             self._disconnect(problems.PEER_UNREACHABLE)
         elif (
             not self.peer_up
@@ -503,7 +514,7 @@ class PrimaryMachine:
         if self.peer_up and head and head.delivered:
             if self._now - head.delivered_ns > self.policy.ack_timeout_ns + self.allowance_ns:
                 self._disconnect(problems.ack_timeout(head.epoch))
-            elif self._now - head.queried_ns > self.policy.retry_interval_ns:
+            elif self._now - head.queried_ns > self.policy.retry_interval_ns + self.sync_delay_ns:
                 self._emit(head.query(self._now))
         # Fetching digests has a separate timeout (primary/send/sender.py).
         capturing = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
@@ -715,6 +726,7 @@ class PrimaryMachine:
         self._peer_progressed()
         self.flow.window.completed(head.delivered_ns or self._now, self._now, in_sync=self.sync_may_wait)
         if not head.final:
+            self._sync_acked_ns = self._now if self.sync_may_wait else self._sync_acked_ns
             self._emit(e.RetainDirty(head.arena))
             return
         if head.closed is not None:

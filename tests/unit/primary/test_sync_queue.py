@@ -30,7 +30,7 @@ class Guest:
         self.uuid = str(UUID(int=len(world.guests)))
         self.fault = ""
         self.changed = PART  # of each part of memory; the secondary has the rest
-        self.machine = Mock(state=PrimaryState.SYNCING, sync_may_wait=True, transmitting_ns=0)
+        self.machine = Mock(state=PrimaryState.SYNCING, sync_may_wait=True, transmitting_ns=0, sync_delay_ns=0)
         self.machine.flow.window.ns_per_byte = SECOND / (STEPS * PART * MIB)
         self.sync = FullSync()
         self.sync.start(memory * PAGES, peer_empty=True)

@@ -206,7 +206,7 @@ def test_round_trip_is_minimum_of_replies() -> None:
     [
         (5, 9000, 9000, 100),
         (50, 9000, 9000, 200),
-        (900, 9000, 9000, 400),
+        (900, 9000, 9000, 1200),
         (900, 1000, 9000, 250),
         (900, 9000, 300, 100),
     ],
@@ -223,5 +223,13 @@ def test_late_replies_make_heartbeats_rarer_within_both_timeouts(
     assert session.wait_ns(now) == period_ms * MS
     for count in range(3, 43):
         receive(session, HeartbeatAck(count, now - MS, None), now)
-    send_all(session, 2 * now)
-    assert session.wait_ns(2 * now) == BEAT
+        now += BEAT
+    send_all(session, now)
+    assert session.wait_ns(now) == BEAT
+
+
+def test_unanswered_heartbeats_become_rarer() -> None:
+    session = opened()
+    session.peer_timeout_ns = 2000 * MS
+    sent = [now for now in range(0, 2000 * MS, BEAT) if "Heartbeat" in kinds(send_all(session, now))]
+    assert sent == [each * MS for each in (0, 100, 200, 600, 1100, 1600)]
