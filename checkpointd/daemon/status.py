@@ -30,6 +30,7 @@ _STATE_BY_PROBLEM: Final[dict[ProblemCode, GuestState]] = {
     "sync-interrupted": GuestState.UNKNOWN,
     "sync-abandoned": GuestState.UNKNOWN,
     "readiness-check-pending": GuestState.SYNCING,
+    "replication-too-slow": GuestState.UNPROTECTED,
     "guest-crashed": GuestState.BLOCKED,
     "guest-ended": GuestState.STOPPED,
 }

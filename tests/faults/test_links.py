@@ -1,9 +1,10 @@
-"""A pair in two network namespaces with two cables. No failure timeout expires, so only a change of the link can
-restore replication.
+"""A pair in two network namespaces with two cables, which fail or are slow. No failure timeout expires, so only a change
+of the link can restore replication.
 """
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -14,8 +15,11 @@ import pytest
 
 from checkpointd.admin.status import Health, LocalFacts, status_of
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.states import GuestState
 from checkpointd.ha import requests, start_gate
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.primary.machine.window import SLOW_START_BYTES
+from checkpointd.primary.send.sender import SEND_TIMEOUT
 from checkpointd.util.proc import is_stopped
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.kv import KvClient, UdpTransport
@@ -52,8 +56,8 @@ class Site:
             transport = stack.enter_context(closing(UdpTransport("127.0.0.1:47004")))
         self.client = KvClient(transport, "client", timeout=TIMEOUT)
 
-    def start(self, *options: str, faults: str = "") -> None:
-        addresses, ports = ",".join(ADDRESSES), self.rig.ports
+    def start(self, *options: str, faults: str = "", links: int = 2) -> None:
+        addresses, ports = ",".join(ADDRESSES[:links]), self.rig.ports
         with self.hosts["b"].entered():
             self.secondary = self.rig.secondary("--listen", addresses).ready()
         with self.hosts["a"].entered():
@@ -170,3 +174,36 @@ def test_colo_compares_output_while_links_fail_in_turn(site: Site) -> None:
             site.wait_links("active", link == 1, link == 0)
             wait_for_comparison()
     site.check_one_session()
+
+
+def start_on_slow_link(site: Site, rate: str, load: str, *options: str) -> None:
+    """Fill 96 pages with data that does not compress, set the guest's load, and start the daemons."""
+    first = site.client.request("load", "96@640").step
+    until(lambda: site.client.request("ping").step > first + 96 * 64, "a write to each of their cache lines")
+    site.client.request("load", load)
+    site.hosts["a"].ip("link set link0 txqueuelen 12")  # packets of each priority; half a second
+    site.hosts["a"].tc(f"qdisc add dev link0 root handle 1: tbf rate {rate} burst 4kb limit 16kb")
+    site.hosts["a"].tc("qdisc add dev link0 parent 1:1 pfifo_fast")  # heartbeats come first, and none is lost
+    site.start(*options, links=1)
+
+
+@pytest.mark.slow
+def test_part_that_takes_longer_than_the_send_timeout_is_sent_once(site: Site) -> None:
+    kbits = SLOW_START_BYTES * 8 / 1000 / (1.5 * SEND_TIMEOUT)
+    start_on_slow_link(site, f"{kbits:.0f}kbit", "0")
+    site.primary.state("protected")
+    assert "Sending epoch" not in site.primary.text()
+    site.check_one_session()
+
+
+@pytest.mark.slow
+def test_guest_that_is_too_fast_for_its_link_is_served_and_reported_with_both_rates(site: Site) -> None:
+    start_on_slow_link(site, "1mbit", "384@1000", "--max-output-delay=5s")
+    site.wait(lambda status: (status["reason"] or {}).get("code") == "replication-too-slow", "the verdict")
+    site.write()
+    until(lambda: "The guest needs about" in site.primary.text(), "the warning")
+    (guest,) = status_of(LocalFacts.read("a", site.rig.run_dir, site.rig.directory / "state"), None).guests
+    assert guest.state is GuestState.UNPROTECTED
+    rates = re.search(r"needs about [\d.]+[KM]iB/s .* gets (\d+)KiB/s", str(guest.detail))
+    assert rates, guest.detail
+    assert 0 < int(rates[1]) < 2 * 125
