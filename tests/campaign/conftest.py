@@ -15,7 +15,7 @@ HELP = {
     "minutes": "each test starts no further round after this time",
     "seed": "the first random seed",
     "seeds": "parallel seeds of the cluster faults, and of each configuration of site failures and storage operator",
-    "count": "those three and light epochs end after this many faults or operations, and fail with fewer; 0: no limit",
+    "count": "those three, light epochs and slow standby end after this many faults or steps, or fail; 0: no limit",
     "at_once": "parallel rounds of the kills, the partial failures and the random operators",
     "only": "repeat the kills, switchovers or partial failures whose names contain this text; writes no report",
 }

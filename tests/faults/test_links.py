@@ -1,5 +1,5 @@
-"""A pair in two network namespaces with two cables, which fail or are slow. No failure timeout expires, so only a change
-of the link can restore replication.
+"""A pair in two network namespaces with two cables, which fail or are slow. No failure timeout expires, so only a
+change of the link can restore replication.
 """
 
 from __future__ import annotations

@@ -211,10 +211,11 @@ class Cluster(Closing):
         members: Sequence[str] = (WITNESS,),
         join: Callable[[Host], Sequence[str]] = lambda host: ("--address", host.link),
         environment: Mapping[str, str] = {},
-        faulty_storage: bool = True,
+        faulty_storage: bool | str = True,
     ) -> None:
         """`members`: the machines that run etcd; a name that is not a host's adds a machine. `join` returns a host's
-        further options of `cluster join`. `environment`: further variables on each host.
+        further options of `cluster join`. `environment`: further variables on each host. `faulty_storage`: see Host;
+        a name: only on that host.
         """
         self.guests: list[Guest] = []
         self._boots: dict[str, dict[float, str]] = defaultdict(dict)  # by UUID and Unix time: the host of each boot
@@ -222,7 +223,7 @@ class Cluster(Closing):
         with ExitStack() as stack:
             create_bridge()
             self.hosts = [
-                stack.enter_context(Host(name, n, directory, faulty_storage=faulty_storage))
+                stack.enter_context(Host(name, n, directory, faulty_storage=faulty_storage in (True, name)))
                 for n, name in enumerate(HOSTS[:hosts], 1)
             ]
             self.machines: dict[str, Machine] = {host.name: host for host in self.hosts}
