@@ -471,6 +471,7 @@ class PrimaryService:
                 self._control.round_trip_ns,
                 storage_waiting,
                 transmitted=self._sender.transmitted_bytes,
+                delay_ns=self._control.delay_ns,
                 peer_storage_responds=ack is not None and ack.storage_responds,
                 write_window=ack.write_window if ack else None,
                 device_model_waiting=self._checkpointer.device_model_waiting(),
@@ -498,6 +499,8 @@ class PrimaryService:
             self._check_guest()
         if self._exit_status is None:
             self._colo.update()
+        self._sender.allowance_ns = self._machine.allowance_ns
+        self._control.set_peer_timeout(self._machine.peer_timeout_ns)
         self._reporter.observe_epochs()
         self._has_changed |= self._metrics.alarms != self._reporter.snapshot.alarms  # any thread may raise one
         now = self._clock()

@@ -118,6 +118,10 @@ class ControlLink:
         self._wake.set()
         return True
 
+    def set_peer_timeout(self, timeout_ns: int) -> None:
+        """Allow rarer heartbeats within this timeout, while their replies are late. Thread-safe."""
+        self._session.peer_timeout_ns = timeout_ns
+
     def set_periods(self, heartbeat_s: float, probe_s: float) -> None:
         """Change the time between two heartbeats, and between two probes. Thread-safe."""
         self._heartbeat_ns, self._probe_ns = round(heartbeat_s * 1e9), round(probe_s * 1e9)
@@ -162,6 +166,11 @@ class ControlLink:
     def round_trip_ns(self) -> int:
         """The shortest round trip to the secondary on this connection; 0: not known yet."""
         return self._session.round_trip_ns
+
+    @property
+    def delay_ns(self) -> int:
+        """By how much recent round trips have exceeded the shortest."""
+        return self._session.delay_ns
 
     @property
     def session(self) -> int:
