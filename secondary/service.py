@@ -77,6 +77,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+# The primary retries after these refusals, so that it releases any blocked output, and `status` has the remedy.
+_INCOMPATIBLE = ("cpu-features-missing", "peer-version-older")
 MAX_START_CHECKS = 32  # threads for one guest; each device of a domain may send a request, and hung storage keeps it
 TICK_NS = 50_000_000
 MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
@@ -467,7 +469,8 @@ class SecondaryService:
             if problem and problem.code == "insufficient-memory" and self._drills.release_memory(info.name):
                 return  # the engine repeats it
             # The primary of an earlier session may have blocked output. It must unblock that and retry, not exit.
-            if problem and not (problem.code == "insufficient-memory" and record.is_standby and idle):
+            retried = (*_INCOMPATIBLE, "insufficient-memory") if record.is_standby else _INCOMPATIBLE
+            if problem and not (problem.code in retried and idle):
                 raise AdmissionError(problem)
             # The hypervisor is not queried for a guest that has a session or a replica here.
             here = self._runs_other_domain(uuid, identity_of(info), quiet=retry) if idle or failed_over else False

@@ -273,6 +273,7 @@ class HostReport:
     powering_off: bool = False  # likewise
     failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach an agent that replies at another one
     free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
+    cpu: str = ""  # the CpuPolicy that it offers
     certificates: Mapping[str, int] = field(default_factory=dict)  # the Unix time of each one's expiry, by description
     guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID
     other_guests: tuple[str, ...] = ()  # the names of the domains that run here outside the cluster, without a primary

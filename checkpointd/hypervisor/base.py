@@ -23,8 +23,9 @@ from checkpointd.daemon.paths import STORAGE_PATHS
 from checkpointd.daemon.waiting import Output
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.net.uplink import Attachment
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.definition import Definition, Edit
-from checkpointd.util.domain_info import ArbiterKind, CpuPolicy
+from checkpointd.util.domain_info import ArbiterKind
 
 # Re-exported for the users of this interface.
 from checkpointd.util.domain_info import DomainInfo as DomainInfo
@@ -601,15 +602,19 @@ class Hypervisor(Protocol):
         ...
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
-        """Add `cpu` and `emulator` to a result of find(). May start a process. Raises HypervisorError."""
+        """Add `cpu` and `emulator` to a result of find(), as attach() does. May start a process. Raises
+        HypervisorError.
+        """
         ...
 
     def capacity(self) -> Capacity:
         """Measure this host, without blocking. Thread-safe. Raises HypervisorError."""
         ...
 
-    def emulator_version(self) -> str:
-        """Return the version of QEMU for HVM guests, such as "7.2.22"; "": there is none. May start a process."""
+    def emulator_version(self, config: str) -> str:
+        """Return the version of the QEMU that a guest would get here, such as "7.2.22"; "": there is none. `config`: as
+        for check_can_restore(). May start a process.
+        """
         ...
 
     def check_can_restore(self, config: str) -> Problem | None:

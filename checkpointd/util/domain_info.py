@@ -10,6 +10,7 @@ from typing import Annotated, Final, TypeAlias
 
 from checkpointd.util import codec
 from checkpointd.util.codec import PRINTABLE, Count, FreeText, Length, Positive, Range, Require, serializable
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.problem import Problem
 
 # Generations of a guest that are stored and sent (ha/ownership.py). A copy that has missed more boots than this
@@ -162,12 +163,13 @@ class DomainInfo:
 
     @property
     def cpu(self) -> CpuPolicy:
-        """The guest's CPU. It is unknown without Hypervisor.with_requirements()."""
+        """The CPU of the running domain. It is unknown without Hypervisor.with_requirements()."""
+        return CpuPolicy.parse(str(self.config.get("cpu", "")))
 
-        def words(key: str) -> tuple[int, ...]:
-            return tuple(int(word, 16) for word in re.findall("[0-9a-f]{8}", str(self.config.get(key, ""))))
-
-        return CpuPolicy(words("cpu_features"), words("cpu_leaves"))
+    @property
+    def host_cpu(self) -> CpuPolicy:
+        """What the domain's host offers, likewise."""
+        return CpuPolicy.parse(str(self.config.get("host_cpu", "")))
 
     @property
     def emulator(self) -> str | None:
@@ -179,13 +181,22 @@ class DomainInfo:
         """Whether a later release series than `emulator` would give the guest another machine type."""
         return bool(self.config.get("same_series"))
 
-    def requiring(self, cpu: CpuPolicy, emulator: str | None, *, same_series: bool = False) -> DomainInfo:
-        """Return this description with these values of `cpu`, `emulator` and `needs_same_series`."""
-        features, leaves = (":".join(f"{word:08x}" for word in words) for words in (cpu.features, cpu.leaves))
-        config = {**self.config, "cpu_features": features, "cpu_leaves": leaves}
-        if same_series:
-            config["same_series"] = True
-        return replace(self, config=config if emulator is None else {**config, "emulator": emulator})
+    def requiring(
+        self,
+        cpu: CpuPolicy | None,
+        emulator: str | None,
+        *,
+        same_series: bool = False,
+        host_cpu: CpuPolicy | None = None,
+    ) -> DomainInfo:
+        """Return this description with these values of `cpu`, `emulator`, `needs_same_series` and `host_cpu`."""
+        new = {"cpu": cpu, "emulator": emulator, "same_series": same_series or None, "host_cpu": host_cpu}
+        kept = {key: value for key, value in self.config.items() if key not in new}
+        return replace(self, config=kept | {key: str(value) for key, value in new.items() if value is not None})
+
+    def for_boot(self) -> DomainInfo:
+        """Return this description without what only the restore of its domain needs. A new one gets the host's CPU."""
+        return self.requiring(None, None)
 
     @property
     def max_pfns(self) -> int:
@@ -227,11 +238,3 @@ def identity_of(info: DomainInfo) -> str:
 def domain_identity(host: HostIdentity, domid: int) -> str:
     """Return the identity_of() a domain that is still being created."""
     return f"{host.boot_id} {host.pid} {host.start_time} {domid}"
-
-
-@dataclass(frozen=True, slots=True)
-class CpuPolicy:
-    """The CPU that a guest sees, or the maximum that a host can offer. Empty: unknown."""
-
-    features: tuple[int, ...] = ()  # 32-bit words, in the order of Xen's feature set
-    leaves: tuple[int, ...] = ()  # the highest of CPUID's basic leaves, of leaf 7's subleaves, of the extended leaves

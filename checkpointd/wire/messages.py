@@ -65,7 +65,7 @@ from checkpointd.wire.resync_state import ResumePoint
 
 SEED_BYTES: Final = 32
 STATIC_RECORDS_MAX: Final = 128 << 10  # bytes; a PVH guest has under 4 KiB, mostly CPUID
-TEXT_MAX: Final = 1024  # characters of a text for the operator
+TEXT_MAX: Final = 2048  # characters of a text for the operator; a `cpuid` setting alone can have 1,000
 RANGES_MAX: Final = 4096  # ranges in one Missing; if a part has more gaps, Missing lists coarser ranges
 POINTS_MAX: Final = 16  # ranges of sync points in a baseline; a change log has half as many
 EXTENTS_MAX: Final = 64  # of one disk in a ContentRequest; a replica and a change log each have at most 48 samples

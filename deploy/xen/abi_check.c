@@ -131,6 +131,7 @@ EQUAL(28, XEN_DOMCTL_PFINFO_LTAB_SHIFT);
 /* ------------------------------------------------------------ inspection.py and toolstack/recreate.py, which use ctypes */
 
 EQUAL(3, XEN_SYSCTL_cpu_policy_hvm_max);
+EQUAL(5, XEN_SYSCTL_cpu_policy_hvm_default);
 _Static_assert(sizeof(xc_physinfo_t) <= 368, "xc_physinfo_t exceeds _Physinfo");
 AT(xc_physinfo_t, free_pages, 48, 8);
 AT(xc_physinfo_t, outstanding_pages, 64, 8);

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from checkpointd.secondary.guest.event_queue import GuestJobs
@@ -44,6 +44,7 @@ class HostChecked:
     """The result of the periodic test of the fence device and this host's resources."""
 
     problem: Problem | None
+    needs: object = None  # see _needs()
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +87,14 @@ class FailoverMonitor:
         self._host_check = JobThread(f"monitor-{uuid[:8]}")
         self._host_check_started_ns = 0
         self._host_problem: Problem | None = CHECK_PENDING  # changes together with its alarm
+        self._needs: object = None  # of the last session's domain
+        self._must_repeat = False  # the last check of the host was for other needs
         self._switchover_check = JobThread(f"switchover-{uuid[:8]}")
 
     def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool) -> None:
-        """See Fencer.start_session()."""
+        """See Fencer.start_session(). The result for an earlier domain with other needs no longer counts."""
+        if _needs(info) != self._needs:
+            self._needs, self._host_problem = _needs(info), CHECK_PENDING
         self._fencer_jobs.submit(
             lambda: FenceChecked(self._fencer.start_session(info, address, needs_fence=needs_fence), new_session=True)
         )
@@ -101,8 +106,8 @@ class FailoverMonitor:
         self.due_ns = None
         self._fencer_jobs.submit(lambda: FenceChecked(self._fencer.check_ready()))
         if not self._host_check.running:
-            self._host_check_started_ns = now_ns
-            self._host_check.start(lambda: self._events.put(self._check_host(info)))
+            self._host_check_started_ns, self._must_repeat, needs = now_ns, False, self._needs
+            self._host_check.start(lambda: self._events.put(replace(self._check_host(info), needs=needs)))
 
     def check_replica(self, *, at_once: bool = False) -> None:
         """Have the restorer verify and repair what it has prepared, if that is due."""
@@ -124,12 +129,16 @@ class FailoverMonitor:
 
     def on_fence_checked(self, event: FenceChecked) -> Problem | None:
         """Schedule the next check. Return the problem if it is new in this session."""
-        self.due_ns = self._clock() + (0 if event.new_session else CHECK_INTERVAL_NS)
+        self.due_ns = self._clock() + (0 if event.new_session or self._must_repeat else CHECK_INTERVAL_NS)
         before, self.fence_problem = self.fence_problem, event.problem
         return event.problem if event.new_session or event.problem != before else None
 
     def on_host_checked(self, event: HostChecked) -> bool:
         """Return whether the result differs from the last one."""
+        if event.needs != self._needs:
+            self._must_repeat = True
+            self.check_soon()
+            return False
         before, self._host_problem = self._host_problem, event.problem
         return event.problem != before
 
@@ -173,3 +182,8 @@ class FailoverMonitor:
             problem = problems.internal_error(error)
             log.exception("The switchover is declined. %s", problem)
         return SwitchoverChecked(problem)
+
+
+def _needs(info: DomainInfo) -> object:
+    """Return what a Xen guest needs from this host. A reboot of the guest can change that."""
+    return info.cpu, info.emulator, info.config.get("xl")

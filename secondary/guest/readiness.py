@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -25,7 +26,8 @@ from checkpointd.native import checksums
 from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.replica import spill
 from checkpointd.util.check_result import MIB, CheckResult, first_refusal, mib, ok, refused, unknown, warning
-from checkpointd.util.domain_info import CpuPolicy, DomainInfo
+from checkpointd.util.cpu_policy import CpuPolicy, cpuid_setting
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError, RefusedError, problem_of
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_this_boot
@@ -53,6 +55,7 @@ class HostFacts:
     is_guests_host: bool = False
     obstacle: Problem | None = None  # a setting that is denied, or a file, device or program that is unusable
     capacity: Capacity | None = None
+    other_cpus: Sequence[CpuPolicy] = ()  # of the cluster's other hosts
     replicas: Mapping[str, ReplicaStatus] = field(default_factory=dict)  # of the admitted guests, by UUID
     retained: Mapping[str, int] = field(default_factory=dict)  # see SecondaryStatus.retained_bytes
     # Gathering the following may block.
@@ -82,7 +85,7 @@ def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterato
         yield _memory(guest, host, host.capacity, colo=colo)
     if host.capacity and host.capacity.xen:
         yield _version("Xen", guest.xen_version, host.capacity.xen)
-        yield _cpu(guest.cpu, host.capacity.cpu)
+        yield _cpu(guest, host.capacity.cpu, host.other_cpus)
     if guest.emulator is not None and host.emulator is not None:
         yield _version("QEMU", guest.emulator, host.emulator, same_series=guest.needs_same_series)
     if host.obstacle:
@@ -237,34 +240,31 @@ def _version(program: str, guests: str, hosts: str, *, same_series: bool = False
     return ok(f"peer {program}", f"{program} {hosts} on the secondary can restore a guest of {program} {guests}.")
 
 
-def _cpu(guest: CpuPolicy, host: CpuPolicy) -> CheckResult:
-    """Compare the CPU policies as Xen does on restore (xen/lib/x86/policy.c)."""
-    features, leaves = host.features, host.leaves
-    if not guest.features or not features or len(leaves) != len(guest.leaves):
+def _cpu(guest: DomainInfo, host: CpuPolicy, others: Sequence[CpuPolicy]) -> CheckResult:
+    """The host must have each feature and each leaf of the domain's CPU. The remedy also covers the `others`."""
+    cpu = guest.cpu
+    if not cpu.features or not host.features or len(host.leaves) != len(cpu.leaves):
         return unknown(
             "peer CPU",
             "cpu-unknown",
             "One of the hosts does not report its CPU features.",
             "Compare `xl info hw_caps` on both hosts. The secondary needs every feature that the guest uses.",
         )
-    missing = [
-        f"{number}.{bit}"
-        for number, word in enumerate(guest.features)
-        for bit in range(32)
-        if word >> bit & 1 and not (features[number] if number < len(features) else 0) >> bit & 1
-    ]
-    higher = [f"{used:#x} > {limit:#x}" for used, limit in zip(guest.leaves, leaves, strict=True) if used > limit]
-    if missing:
-        message = (
-            f"The secondary does not support {len(missing)} features of the guest's CPU (word.bit in Xen's feature "
-            f"set: {', '.join(missing[:8])}{', ...' if len(missing) > 8 else ''})."
-        )
-        hint = "Mask them in the guest's configuration (cpuid=) and restart it, or use a host with a matching CPU."
-    elif higher:
-        message = f"The guest has higher CPUID leaves than the secondary supports: {', '.join(higher)}."
-        hint = "Start the guest on the host with the older CPU, and protect it from there."
-    else:
+    if cpu.vendor != host.vendor:
+        message = "The secondary's CPU is from another vendor than the guest's, so the guest cannot resume on it."
+        return _refused("CPU", Problem("cpu-features-missing", message, "Use hosts with CPUs from one vendor."))
+    count = sum(bits.bit_count() for bits in cpu.missing_on(host).values())
+    if not count and all(used <= limit for used, limit in zip(cpu.leaves, host.leaves, strict=True)):
         return ok("peer CPU", "The secondary supports all of the guest's CPU features.")
+    what = f"{count} of the guest's CPU features" if count else "all of the guest's CPUID leaves"
+    name, file = shlex.quote(guest.name), shlex.quote(f"/etc/xen/{guest.name}.cfg")
+    hint = (
+        "Add this setting at the end of the guest's file, in place of any other cpuid setting: "
+        f"{cpuid_setting(cpu, (host, guest.host_cpu, *others), guest.restore_config)} Then restart the guest: if it is "
+        f"in a cluster, with `checkpointd configure {name} {file} --restart`, and otherwise with "
+        f"`xl shutdown -ww {name} && xl create {file}`."
+    )
+    message = f"The secondary does not support {what}, so the guest could crash after a failover."
     return _refused("CPU", Problem("cpu-features-missing", message, hint))
 
 
@@ -305,10 +305,12 @@ class ReadinessCheck:
         hypervisor: Hypervisor,
         replicas: Callable[[], Iterable[ReplicaStatus]],
         retained: Callable[[], Mapping[str, int]] = dict,
+        other_cpus: Sequence[CpuPolicy] = (),
     ) -> None:
         """`replicas` returns the status of each guest of this host's secondary, and `retained` its
-        SecondaryStatus.retained_bytes, in any thread.
+        SecondaryStatus.retained_bytes, in any thread. `other_cpus`: see HostFacts.
         """
+        self._other_cpus = other_cpus
         self._options = options
         self._hypervisor = hypervisor
         self._replicas = replicas
@@ -392,6 +394,7 @@ class ReadinessCheck:
         """Return the facts that follow from the options. `resolve`: see Hypervisor.require_allowed()."""
         is_guests_host = guest.host.is_machine and is_this_boot(guest.host.boot_id)
         facts = HostFacts(self._options, self._hypervisor.name, self._memory_total, is_guests_host)
+        facts = replace(facts, other_cpus=self._other_cpus)
         try:
             self._hypervisor.require_allowed(guest, resolve=resolve)
         except HypervisorError as error:
@@ -412,7 +415,7 @@ class ReadinessCheck:
         hypervisor, options, own = self._hypervisor, self._options, self._admitted().get(guest.uuid)
         obstacle = hypervisor.check_can_restore(guest.restore_config)
         if guest.emulator is not None:
-            facts = replace(facts, emulator=hypervisor.emulator_version())
+            facts = replace(facts, emulator=hypervisor.emulator_version(guest.restore_config))
         if guest.disks:
             journal = journal_of(hypervisor.records(options.state_dir).host_dir, guest.uuid)
             if own is None:  # a session opens the volumes and the journal itself, and monitors them

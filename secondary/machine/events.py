@@ -68,7 +68,7 @@ class HelloReceived:
     needs_setup: bool = False  # of disks or a domain, so the reply has to wait for SessionOpened
     lossless: bool = False  # as in the message
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
-    shortage: Problem | None = None  # this host has no memory for a new replica at present
+    shortage: Problem | None = None  # this host does not have the memory, the CPU or the Xen for a new replica
     arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's
     key: str = ""  # the public key of the engine's host
     # The connection and the message, which the machine only passes on to BeginSession. It has the session's key.

@@ -329,7 +329,9 @@ class SecondaryMachine(MachineState):
             self._reply(ev.SendHelloAck(hello.session, self.session.acked, self.session.replica_epoch))
             self._request_resync()
         elif hello.shortage and self.is_idle:
-            self._refuse(hello.session, replace(hello.shortage, code="peer-memory-tight"))
+            is_memory = hello.shortage.code == "insufficient-memory"
+            code: ProblemCode = "peer-memory-tight" if is_memory else "replica-unavailable"
+            self._refuse(hello.session, replace(hello.shortage, code=code))
         else:
             self._start_session(hello)
 

@@ -178,7 +178,8 @@ class Agent(Closing):
                 "Restore that key, or reboot and repeat `checkpointd cluster join` with --replace."
             )
         fast: Handlers = {requests.Report: self._report, requests.Wake: self._wake}
-        slow = BlockingHandlers(options, local, lambda: self._cache.state).handlers()
+        self._blocking = BlockingHandlers(options, local, lambda: self._cache.state)
+        slow = self._blocking.handlers()
         with ExitStack() as stack:
             self._signal = Wake()
             stack.callback(self._signal.close)
@@ -619,6 +620,7 @@ class Agent(Closing):
         was_up = host.id in self._reports
         if isinstance(result, HostReport):
             self._reports = {**self._reports, host.id: result}
+            self._blocking.cpus[host.id] = result.cpu
             if not was_up:
                 self._events.host_up(host)
             return

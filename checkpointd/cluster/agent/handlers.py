@@ -21,6 +21,7 @@ from checkpointd.ha import requests
 from checkpointd.ha.requests import Status
 from checkpointd.ha.schema import ClusterState
 from checkpointd.util import codec
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.errors import CheckpointdError, ClusterError, StateError
 from checkpointd.util.spawn import module_command
 
@@ -36,6 +37,7 @@ class BlockingHandlers:
 
     def __init__(self, options: AgentOptions, local: LocalHost, state: Callable[[], ClusterState]) -> None:
         self._options, self._local, self._state = options, local, state
+        self.cpus: dict[str, str] = {}  # the last HostReport.cpu of each peer, by its ID; also of one that is down
 
     def handlers(self) -> Handlers:
         local = self._local
@@ -45,7 +47,9 @@ class BlockingHandlers:
             requests.RunCommand: self.run_command,
             requests.CachedState: self._state,
             requests.SparseDisks: lambda info: local.sparse_disks(info),
-            requests.PrepareStandby: lambda spec, owner, sparse: local.prepare_standby(spec, owner, sparse),
+            requests.PrepareStandby: lambda spec, owner, sparse: local.prepare_standby(
+                spec, owner, sparse, [CpuPolicy.parse(self.cpus.get(host, "")) for host in self._state().hosts]
+            ),
             requests.DescribeGuest: lambda name: local.describe_guest(name),
             requests.Redefine: lambda spec, edit: redefine(local.hypervisor, local.records, spec, edit),
             requests.CheckAddedDisks: lambda old, new: check_added_disks(

@@ -9,7 +9,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -61,6 +61,7 @@ from checkpointd.primary.switchover_client import Handover, retain_memory
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
 from checkpointd.util.clock import MONOTONIC, Clock
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -215,6 +216,7 @@ class LocalHost:
         self._copies = final_disks.CopyMonitor(self.records, STATUS_TIMEOUT * timeout_factor, wake, self._now)
         self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
+        self._cpu: CpuPolicy | None = None  # it changes only when the host reboots
         self._drifts: dict[Service, tuple[DaemonEntry, Mapping[str, str], Drift]] = {}  # the last results of _drift()
         self._restartable: DaemonEntry | None = None  # the secondary, unless a failover may need it; as last observed
         self._starting = threading.Lock()  # protects the next two
@@ -290,6 +292,7 @@ class LocalHost:
             poweroff_announced=poweroff.is_announced(self._run_dir),
             powering_off=poweroff.has_begun(self._run_dir),
             free_memory=(free_memory + sum(daemons.retained.values())) // MEMORY_STEP * MEMORY_STEP,
+            cpu=str(self._cpu) if self._cpu and self._cpu.features else "",
             guests=guests,
             state_problem=daemons.state_problem,
             other_guests=tuple(sorted(info.name for info in running if info.uuid not in covered)),
@@ -327,6 +330,8 @@ class LocalHost:
             self._hypervisor_error = str(error)
             return None, 0
         self._hypervisor_error = ""
+        with suppress(HypervisorError):
+            self._cpu = self._cpu or self.hypervisor.capacity().cpu
         return found
 
     def _guest_report(
@@ -613,19 +618,19 @@ class LocalHost:
     def _claim_without_memory(self, action: a.ClaimWithoutMemory) -> None:
         from checkpointd.cluster.local import replica_claim  # imported late, because an idle agent does not need it
 
-        info = _as_remote(action.spec.info)
+        info = _as_remote(action.spec.info).for_boot()
         readiness = self._readiness()
         check = readiness.problem_without_blocking if action.required_epoch is None else readiness.problem
         if problem := self._check_uplinks(info) or check(info):
             raise HypervisorError(f"{info.name} cannot boot here, so it is left to its owner. {problem}")
         replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch or 0)
 
-    def _readiness(self) -> ReadinessCheck:
+    def _readiness(self, other_cpus: Sequence[CpuPolicy] = ()) -> ReadinessCheck:
         """Raises UsageError."""
         from checkpointd.secondary.guest.readiness import ReadinessCheck  # late, because an idle agent does not need it
 
         options = self._secondary_configuration()
-        return ReadinessCheck(options, self.hypervisor, self._replicas.values, lambda: self._retained)
+        return ReadinessCheck(options, self.hypervisor, self._replicas.values, lambda: self._retained, other_cpus)
 
     def _begin_term(self, uuid: str, record: TermRecord) -> None:
         """Delete the end of the guest's last domain if a new record makes it obsolete. It would stop the guest
@@ -799,17 +804,19 @@ class LocalHost:
         """See requests.SparseDisks."""
         return volumes.sparse_disks(self.hypervisor, info)
 
-    def prepare_standby(self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int] = {}) -> Problem | None:
+    def prepare_standby(
+        self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int] = {}, other_cpus: Sequence[CpuPolicy] = ()
+    ) -> Problem | None:
         """Check that this host can be the standby of a guest that runs on `owner`, and provide its volumes. Returns the
-        refusal, after which nothing has changed. `sparse`: the owner's sparse_disks().
+        refusal, after which nothing has changed. `sparse`: the owner's sparse_disks(). `other_cpus`: of all peers.
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
-        info = _as_remote(spec.info)
+        info = _as_remote(spec.info.for_boot() if spec.desired is Desired.STOPPED else spec.info)
         try:
             if problem := self._check_vacant(info, owner) or self._check_uplinks(info):
                 return problem
-            readiness = self._readiness()
+            readiness = self._readiness(other_cpus)
             # A split brain precedes the probe of the volumes, during which `discard` would find them in use.
             if problem := readiness.problem_without_blocking(info) or self.records.load(info.uuid).conflict:
                 return problem

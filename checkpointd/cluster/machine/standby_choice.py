@@ -74,6 +74,7 @@ class ChoiceMemory:
     last_peer: HostId | None = None  # the other host when the guest last had two copies; None: not known
     volumes: dict[HostId, Mapping[str, VolumeReport]] = field(default_factory=dict)  # as each host has last reported
     sync_rate: int | None = None  # as the last engine has reported
+    cpu: object = None  # of the guest's domain, to which the `failures` refer
     wasted: int = 0  # the time of the abandoned syncs, less the protected time since
     abandoned_syncs: int = 0  # since `wasted` was last 0
     protected_at: int | None = None  # the time of the last step, if the guest was protected then
@@ -160,6 +161,9 @@ class StandbyChoice:
 
     def decide(self) -> Decision:
         """Return the next step for a guest that runs."""
+        if (cpu := self.spec.info.config.get("cpu")) != self.memory.cpu:  # the hosts that have refused may accept now
+            self.memory.cpu = cpu
+            self.memory.failures.clear()
         fault = self._lasting_fault()
         if self.record.standby is None:
             return self._choose()

@@ -433,7 +433,7 @@ class EmbeddedHypervisor:
         memory = available_memory()
         return Capacity(memory, memory)
 
-    def emulator_version(self) -> str:
+    def emulator_version(self, config: str) -> str:
         return ""
 
     def check_can_restore(self, config: str) -> Problem | None:

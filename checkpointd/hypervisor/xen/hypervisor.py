@@ -183,7 +183,7 @@ class XenHypervisor:
             self._refuse(info, late=bool(late))
             self._require_evidence()
             return XenDomain(
-                info,
+                self.with_requirements(info),
                 self._libs,
                 self._run_dir,
                 lock,
@@ -388,12 +388,13 @@ class XenHypervisor:
         return host.adopt_orphans({info.uuid for info in found if info.name.endswith(suffixes)})
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
-        cpu = inspection.inspect_domain(info.domid, engine_attached=True).cpu  # the dirty log is not probed
-        if xl.XlConfig.of(info.restore_config).kind != "hvm":
-            return info.requiring(cpu, None)
-        # The process is not newer than the installed program, unless the package was downgraded.
-        version = device_model.running_version(_monitor_of(info)) or self.emulator_version()
-        return info.requiring(cpu, version, same_series=device_model.has_unversioned_machine(info.restore_config))
+        found = inspection.inspect_domain(info.domid, engine_attached=True)  # the dirty log is not probed
+        config, version, same_series = info.restore_config, None, False
+        if xl.XlConfig.of(config).kind == "hvm":
+            # The process is not newer than the installed program, unless the package was downgraded.
+            version = device_model.running_version(_monitor_of(info)) or self.emulator_version(config)
+            same_series = device_model.has_unversioned_machine(config)
+        return info.requiring(found.cpu, version, same_series=same_series, host_cpu=found.host_cpu)
 
     def capacity(self) -> Capacity:
         host = inspection.inspect_host()  # first, so that a domain that grows meanwhile is not counted twice
@@ -411,8 +412,8 @@ class XenHypervisor:
             domains=domains,
         )
 
-    def emulator_version(self) -> str:
-        return requirements.device_model_version()
+    def emulator_version(self, config: str) -> str:
+        return requirements.device_model_version(config)
 
     def check_can_restore(self, config: str) -> Problem | None:
         return requirements.check_can_restore(config)

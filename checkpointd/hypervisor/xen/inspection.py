@@ -13,14 +13,14 @@ import errno
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, PAGE_TABLE_ENTRY
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, mappable, pvh_mapping_cost
 from checkpointd.hypervisor.xen.core import migration_detect, versions
-from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.cpu_policy import LIMITS, WORDS, CpuPolicy
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import text_or_empty
 from checkpointd.util.problem import Problem
@@ -29,33 +29,9 @@ PRIVCMD: Final = Path("/dev/xen/privcmd")
 _GUEST_TYPE: Final = Path("/sys/hypervisor/guest_type")
 
 _HVM_MAX: Final = 3  # XEN_SYSCTL_cpu_policy_hvm_max: Xen compares a guest's policy with this one at a restore
+_HVM_DEFAULT: Final = 5  # XEN_SYSCTL_cpu_policy_hvm_default: a new domain starts with this one
 _LOG_OFF, _LOG_ENABLE = 0, 2  # XEN_DOMCTL_SHADOW_OP_OFF, _ENABLE_LOGDIRTY
-_LEAF_WORDS: Final = (  # leaf, subleaf and register of CPUID for each feature word (public/arch-x86/cpufeatureset.h)
-    (0x1, 0, "d"),
-    (0x1, 0, "c"),
-    (0x80000001, 0, "d"),
-    (0x80000001, 0, "c"),
-    (0xD, 1, "a"),
-    (0x7, 0, "b"),
-    (0x7, 0, "c"),
-    (0x80000007, 0, "d"),
-    (0x80000008, 0, "b"),
-    (0x7, 0, "d"),
-    (0x7, 1, "a"),
-    (0x80000021, 0, "a"),
-    (0x7, 1, "b"),
-    (0x7, 2, "d"),
-    (0x7, 1, "c"),
-    (0x7, 1, "d"),
-)
-# These words are followed by two from this MSR, and one from _LAST_LEAF. Xen emulates the rest of a policy identically
-# on every host.
-_ARCH_CAPS: Final = 0x10A
-_LAST_LEAF: Final = (0x80000021, 0, "c")
-_RANGES: Final = ((0x0, 0), (0x7, 0), (0x80000000, 0))  # leaves whose eax names the last leaf of their kind
-
-# Bits that AMD's leaf 0x80000001 repeats from leaf 1 in edx; Xen's feature sets have them once.
-_REPEATED_1D: Final = 0x0183F3FF
+_ARCH_CAPS: Final = 0x10A  # MSR_ARCH_CAPABILITIES
 _NO_SUBLEAF: Final = 0xFFFFFFFF  # XEN_CPUID_NO_SUBLEAF: marks a leaf that has no subleaves
 
 
@@ -130,6 +106,7 @@ class XenDomainFacts:
     pod_pages: int  # outstanding populate-on-demand entries
     dirty_log_problem: Problem | None  # None: the log can be enabled, or an engine is attached
     cpu: CpuPolicy
+    host_cpu: CpuPolicy = field(default_factory=CpuPolicy)  # as in XenHostFacts
 
 
 class _Xen:
@@ -174,9 +151,7 @@ def _opened() -> Iterator[_Xen]:
 def inspect_host() -> XenHostFacts:
     """Inspect this host. Raises HypervisorError."""
     with _opened() as xen:
-        free = _free_memory(xen)
-        cpu = _policy(xen, xen.guest.xc_cpu_policy_get_system, _HVM_MAX)
-    return XenHostFacts(free, str(versions.running()), cpu, mapping_cost())
+        return XenHostFacts(_free_memory(xen), str(versions.running()), _host_policy(xen), mapping_cost())
 
 
 def free_memory() -> int:
@@ -222,6 +197,7 @@ def inspect_domain(domid: int, *, engine_attached: bool) -> XenDomainFacts:
             entries.value if status >= 0 else 0,  # a PV guest has none: EINVAL
             None if engine_attached else _probe_dirty_log(xen, domid),
             _policy(xen, xen.guest.xc_cpu_policy_get_domain, domid),
+            _host_policy(xen),
         )
 
 
@@ -267,6 +243,11 @@ def _in_use_by(pid: int) -> Problem:
     return Problem("dirty-log-in-use", message, "Try again afterwards.")
 
 
+def _host_policy(xen: _Xen) -> CpuPolicy:
+    most, default = (_policy(xen, xen.guest.xc_cpu_policy_get_system, index) for index in (_HVM_MAX, _HVM_DEFAULT))
+    return replace(most, native=default.leaves)
+
+
 def _policy(xen: _Xen, get: Callable[..., int], whose: int) -> CpuPolicy:
     """Return the CPU policy that the libxenguest function `get` reports for `whose`: a domid, or the index of a system
     policy. Empty if there is none; for example, a Xen built without HVM has no HVM policy.
@@ -304,9 +285,5 @@ def cpu_policy(leaves: Mapping[tuple[int, int], Mapping[str, int]], arch_caps: i
     def word(leaf: int, subleaf: int, register: str) -> int:
         return leaves.get((leaf, subleaf), {}).get(register, 0)
 
-    words = [word(*place) for place in _LEAF_WORDS]
-    words[2] &= ~_REPEATED_1D
-    return CpuPolicy(
-        (*words, arch_caps & 0xFFFFFFFF, arch_caps >> 32, word(*_LAST_LEAF)),
-        tuple(word(*place, "a") for place in _RANGES),
-    )
+    features, limits = (tuple(word(*place) for place in places) for places in (WORDS, LIMITS))
+    return CpuPolicy(features, limits, vendor=word(0, 0, "b"), arch_caps=arch_caps)

@@ -49,7 +49,7 @@ class FakeLocalHost:
     def sparse_disks(self, info: object) -> dict[str, int]:
         return {}
 
-    def prepare_standby(self, spec: GuestSpec, owner: Host, sparse: object) -> Problem | None:
+    def prepare_standby(self, spec: GuestSpec, owner: Host, sparse: object, other_cpus: object) -> Problem | None:
         return None
 
     def execute(self, action: a.Action) -> Problem | None:

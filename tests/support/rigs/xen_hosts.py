@@ -22,7 +22,7 @@ from tests.support.fakes.dom0 import NAMES, UUID, VERSION
 from tests.support.fakes.library import compile_library
 from tests.support.fakes.libxen import LIBRARIES
 from tests.support.fakes.scripts import script
-from tests.support.fakes.xen_host import LOCAL, ROOT_VARIABLE, toolstack
+from tests.support.fakes.xen_host import LOCAL, ROOT_VARIABLE, cpus, toolstack
 from tests.support.fakes.xen_host.kernel import HostKernel
 from tests.support.fakes.xenstore import FakeXenstore
 from tests.support.harness import clock
@@ -80,7 +80,7 @@ _PROGRAMS = {
 class XenHost(ClusterHost):
     """A host of a pair or a cluster, with a blank volume. Its failure timeouts expire only on request."""
 
-    def __init__(self, root: Path, kind: str, first_domid: int) -> None:
+    def __init__(self, root: Path, kind: str, first_domid: int, cpu: cpus.Leaves = cpus.NEWER) -> None:
         """`kind`: a key of CONFIGS. `first_domid`: differs between hosts, so that a peer's domid names no domain."""
         super().__init__(root, root.name)
         self.kind, self.volume, self.config = kind, root / "web.img", root / "web.cfg"
@@ -92,6 +92,7 @@ class XenHost(ClusterHost):
             (root / name).write_text(text)
         for name, body in _PROGRAMS.items():
             script(root / name, body)
+        (root / "cpu").write_bytes(cpus.pack(cpu))
         os.truncate(self.volume, DISK_BYTES)
         os.mkfifo(root / "dev/control")
         (root / LOCAL.lstrip("/")).symlink_to(root)

@@ -276,11 +276,11 @@ def test_encode_free_text_is_reduced_to_one_bounded_line() -> None:
         parts = encode(hello, session=SESSION, term=TERM)
         assert decode(parts, channel(parts))[1] == replace(hello, info=replace(INFO, name=sent))
     for make in (Invalidate, ResyncRequest):
-        parts = encode(make("disk\nfull\x1b[31m" + 2000 * "x"), session=1, term=0)
+        parts = encode(make("disk\nfull\x1b[31m" + 3000 * "x"), session=1, term=0)
         _, message = decode(parts, channel(parts))
         assert isinstance(message, (Invalidate, ResyncRequest))
         assert message.reason.startswith("disk full [31mxxx")
-        assert len(message.reason) == 1024
+        assert len(message.reason) == 2048
 
 
 def test_hello_repr_omits_digest_seed() -> None:
@@ -365,7 +365,7 @@ def test_decode_invalid_json_names_message(what: str, payload: bytes, kind: Kind
         ("INVALIDATE.reason", b'{"reason":null}'),
         ("INVALIDATE.reason", b'{"reason":"\\ud800"}'),
         ("INVALIDATE.reason", b'{"reason":"a\\nb"}'),
-        ("INVALIDATE.reason", b'{"reason":"' + b"x" * 1025 + b'"}'),
+        ("INVALIDATE.reason", b'{"reason":"' + b"x" * 2049 + b'"}'),
         ("INVALIDATE.more", b'{"reason":"a","split_brain":null,"more":1}'),
     ],
 )
@@ -380,7 +380,7 @@ def test_decode_invalid_reason_names_field(field: str, payload: bytes) -> None:
         ("uuid", {"uuid": uuid.UUID(INFO.uuid).hex}),
         ("guest", {"guest": "gone"}),  # that is reported by End
         ("guest", {"guest": None}),
-        ("detail", {"detail": "x" * 1025}),
+        ("detail", {"detail": "x" * 2049}),
         ("detail", {"detail": "two\nlines"}),
         ("more", {"more": 1}),
     ],

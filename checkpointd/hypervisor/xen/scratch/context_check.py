@@ -128,7 +128,7 @@ def _load(libs: Any, domid: int, static_records: bytes, context: CheckpointConte
         detail = ffi.string(lib.xen_libs_last_error()).decode(errors="replace") or os.strerror(-rc)
         raise UnsupportedGuestError(
             f"The secondary's Xen rejects the guest's CPU policy ({detail}), so a failover would fail. Run "
-            "`checkpointd check` on the primary to list the missing CPU features."
+            "`checkpointd check` on the primary's host, which compares the CPUs."
         )
     check(rc, failure)
     if viridian := context.params.get(_VIRIDIAN):

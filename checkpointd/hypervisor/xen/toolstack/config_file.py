@@ -42,15 +42,16 @@ def redefine(old: DomainInfo, text: str, allowed: AllowLists) -> Definition:
             volumes[disk] = disk_config.measure(path)
         except OSError as error:
             raise VolumeError(f"Cannot use {path} for {disk}: {error.strerror}. Create or activate it.") from error
-    settings = {key: value for key, value in old.config.items() if key not in ("emulator", "same_series")}
-    settings |= {"xl": new.text, MAX_PAGES: new.max_pages, "vcpus": new.vcpus}
+    settings = {**old.config, "xl": new.text, MAX_PAGES: new.max_pages, "vcpus": new.vcpus}
     info = replace(
         old,
         nr_pfns=max(_LOW_PFNS, new.max_pages + _HOLE_PFNS),
         ram_pages=new.max_pages,
         config={**settings, disk_config.VOLUMES: disk_config.render(volumes)},
         disks={disk: volume.size for disk, volume in volumes.items()},
-    ).requiring(old.cpu, requirements.device_model_version() if new.kind == "hvm" else None)
+    )
+    # The CPU is known only once the domain exists, because libxl applies the `cpuid` setting.
+    info = info.requiring(None, requirements.device_model_version(new.text) if new.kind == "hvm" else None)
     resized = (
         f"disk {disk}: {format_size(old.disks[disk])} -> {format_size(size)}"
         for disk, size in info.disks.items()

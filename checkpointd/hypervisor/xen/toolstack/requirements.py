@@ -179,8 +179,10 @@ def _device_model(fields: Fields) -> Iterator[Requirement]:
         yield Requirement(f"a working device model {override}", lambda root: _runs(_below(root, str(override))))
     if override and override != VIRTIO_DEVICE_MODEL:
         yield Requirement(f"device model {override} loads the saved device state")
-    else:  # the hosts compare the versions of this one
+    else:
         yield Requirement("a working QEMU (Debian: qemu-system-xen)", lambda root: _runs(_qemu(root)))
+    if override == VIRTIO_DEVICE_MODEL:
+        yield Requirement(f"a QEMU with the machine type that {override} selects", _has_virtio_machine)
     if any(build.get(name) for name in ("extra", "extra_pv", "extra_hvm")):
         yield Requirement("QEMU accepts device_model_args")
     if user := build.get("device_model_user"):
@@ -395,6 +397,15 @@ def _runs(qemu: Path | None) -> bool:
         return True  # it has started, on a busy host; libxl waits three times as long
 
 
+def _has_virtio_machine(root: Path) -> bool:
+    """QEMU removes a machine type after six years. For an unknown one, it lists the others instead of its options."""
+    command = [str(_below(root, VIRTIO_DEVICE_MODEL)), "-machine", "pc,help"]
+    with suppress(OSError, subprocess.TimeoutExpired):  # see _runs()
+        result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=RUN_TIMEOUT)
+        return b"Supported machines" not in result.stdout
+    return True
+
+
 def _succeeds(*command: str) -> bool:
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=RUN_TIMEOUT)
     return done.returncode == 0
@@ -470,9 +481,15 @@ def check_can_restore(config: str, *, xl: str = "xl", timeout: float = TIMEOUT, 
     return None
 
 
-def device_model_version(root: str = "/") -> str:
-    """Return the version of the default device model, such as "7.2.22", or "" if it is missing or unknown."""
-    if not (qemu := _qemu(Path(root))):
+def device_model_version(config: str, root: str = "/") -> str:
+    """Return the version of the device model for `config` (libxl's JSON), such as "7.2.22", or "" if it is missing or
+    unknown. That program is executed, so another host's `config` must have passed permissions.require_allowed().
+    """
+    qemu = _qemu(Path(root))
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        if (override := json.loads(config)["b_info"]["device_model"]) not in (None, VIRTIO_DEVICE_MODEL):
+            qemu = _below(Path(root), str(override))
+    if not qemu:
         return ""
     try:
         result = subprocess.run([qemu, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=RUN_TIMEOUT)

@@ -15,7 +15,7 @@ from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.secondary.guest import monitor
 from checkpointd.util.check_result import Verdict, first_refusal
-from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.wire import messages as m
 from checkpointd.wire.one_shot_client import connect
 from checkpointd.wire.sockets import Endpoint
@@ -64,7 +64,8 @@ def test_all_callers_give_the_same_verdict(
     if placement:
         rejected = lab.engine(session=6, info=GUEST)
         refused = rejected.wait(m.Refused)
-        assert (refused.code, refused.text) == (code, str(placement))
+        is_retried = code != "insufficient-memory"
+        assert (refused.code, refused.text) == ("replica-unavailable" if is_retried else code, str(placement))
         rejected.close()
         capacity.return_value = ENOUGH
     lab.engine(info=GUEST).protect()

@@ -279,10 +279,55 @@ int xc_domain_hvm_getcontext(struct xen_ctrl *c, uint32_t domid, uint8_t *buffer
     return sizeof context;
 }
 
-/* Only inspection.py calls these three. The sixth and seventh word are the host's total and free pages. */
+/* Only inspection.py calls these two. The sixth and seventh word are the host's total and free pages. */
 int xc_physinfo(struct xen_ctrl *c, uint64_t *info) { info[5] = info[6] = 1 << 20; return 0; }
 int xc_domain_get_pod_target(struct xen_ctrl *c, uint32_t domid, void *all, void *cached, void *entries) { return 0; }
-int xc_cpu_policy_get_system(struct xen_ctrl *c, unsigned index, struct xen_cpu_policy *policy) { return 0; }
+
+/* ------------------------------------------------------------ CPU policies: the leaves in the files of cpus.py */
+
+struct xen_cpu_policy { uint32_t count; struct xen_cpuid_leaf leaves[16]; };
+
+static int read_policy(const char *name, struct xen_cpu_policy *policy)
+{
+    int file = open_file(name, O_RDONLY);
+    if (file < 0)
+        return fail(ESRCH);
+    policy->count = read(file, policy->leaves, sizeof policy->leaves) / sizeof *policy->leaves;
+    return close(file);
+}
+
+struct xen_cpu_policy *xc_cpu_policy_init(void) { return calloc(1, sizeof(struct xen_cpu_policy)); }
+void xc_cpu_policy_destroy(struct xen_cpu_policy *policy) { free(policy); }
+int xc_cpu_policy_get_size(struct xen_ctrl *c, uint32_t *leaves, uint32_t *msrs) { *leaves = 16, *msrs = 4; return 0; }
+int xc_cpu_policy_get_system(struct xen_ctrl *c, unsigned index, struct xen_cpu_policy *policy)
+{
+    return read_policy("cpu", policy);
+}
+
+int xc_cpu_policy_get_domain(struct xen_ctrl *c, uint32_t domid, struct xen_cpu_policy *policy)
+{
+    FORMAT(name, "var/lib/xen/%u.cpu", domid);
+    return read_policy(name, policy);
+}
+
+int xc_cpu_policy_serialise(struct xen_ctrl *c, const struct xen_cpu_policy *policy, struct xen_cpuid_leaf *leaves,
+                            uint32_t *nr_leaves, struct xen_msr_entry *msrs, uint32_t *nr_msrs)
+{
+    memcpy(leaves, policy->leaves, policy->count * sizeof *leaves);
+    msrs[0] = (struct xen_msr_entry){ 0xce, 0, 1ull << 31 };
+    *nr_leaves = policy->count, *nr_msrs = 1;
+    return 0;
+}
+
+/* As in Xen, a feature that the host does not have is no error. Unlike Xen, this does not remove it. */
+int xc_set_domain_cpu_policy(struct xen_ctrl *c, uint32_t domid, uint32_t nr_leaves, struct xen_cpuid_leaf *leaves,
+                             uint32_t nr_msrs, struct xen_msr_entry *msrs, uint32_t *leaf, uint32_t *subleaf,
+                             uint32_t *msr)
+{
+    FORMAT(name, "var/lib/xen/%u.cpu", domid);
+    int file = open_file(name, O_WRONLY | O_CREAT | O_TRUNC);
+    return write(file, leaves, nr_leaves * sizeof *leaves) < 0 ? -1 : close(file);
+}
 
 /* ------------------------------------------------------------ memory and the dirty log */
 

@@ -108,7 +108,7 @@ def _xen(root: Path) -> None:
     _replace(
         requirements,
         missing=lambda config, *_: missing(config, str(root)),
-        device_model_version=partial(requirements.device_model_version, str(root)),
+        device_model_version=partial(requirements.device_model_version, root=str(root)),
         require_fixed_dom0=partial(requirements.require_fixed_dom0, root=str(root)),
     )
 

@@ -25,7 +25,7 @@ from uuid import UUID
 from checkpointd.util.proc import is_exiting
 from checkpointd.util.spawn import module_command
 from tests.support import ROOT
-from tests.support.fakes.xen_host import ROOT_VARIABLE
+from tests.support.fakes.xen_host import ROOT_VARIABLE, cpus
 from tests.support.fakes.xl_configs import virtio_config, xl_config
 
 
@@ -122,7 +122,9 @@ class Toolstack:
             sys.exit(f'Domain with name "{name}" already exists.')
         uuid, is_hvm, build = config["c_info"]["uuid"], config["c_info"]["type"] == "hvm", config["b_info"]
         first = int((self.root / "first-domid").read_text())
+        cpu = cpus.masked(cpus.unpack((self.root / "cpu").read_bytes()), build.get("cpuid", {}).get("cpuid", ()))
         domid: int = self.xen.host_create(first, UUID(uuid).bytes, is_hvm, build["max_vcpus"], pages)
+        self.file(domid, "cpu").write_bytes(cpus.pack(cpu))
         memory = {"memory/target": build["target_memkb"], "memory/static-max": build["max_memkb"]}
         self.write(f"/local/domain/{domid}", {"name": name, "vm": f"/vm/{uuid}", "control/shutdown": "", **memory})
         return domid
@@ -182,6 +184,7 @@ def parse(text: str) -> str:
         **{f"c_info/{key}": given[key] for key in ("name", "uuid")},
         **{f"b_info/{key}_memkb": given["memory"] << 10 for key in ("max", "target")},
         "b_info/max_vcpus": given["vcpus"],
+        "b_info/cpuid": {"cpuid": [*map(cpus.parse_mask, given["cpuid"])], "msr": []} if "cpuid" in given else {},
         "b_info/avail_vcpus": [*range(given["vcpus"])],
         "disks": [{"pdev_path": disk.pop("target"), **disk, "readwrite": 1} for disk in disks],
         "nics": [{"devid": 0, **vif} for vif in vifs],

@@ -34,6 +34,7 @@ from checkpointd.daemon.status_snapshot import HUNG
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
@@ -688,6 +689,17 @@ def test_refusing_hosts_are_asked_in_turn_with_a_back_off() -> None:
     reconciler.step(current, now)
     assert code(reconciler) == "no-standby"
     assert REFUSAL.message in str(reconciler.problem(UUID))
+
+
+def test_refusing_hosts_are_asked_at_once_when_the_guest_has_another_cpu() -> None:
+    current, reconciler, now = view(ALONE), Reconciler(), 0
+    for _ in range(6):
+        action, now = first_action(current, reconciler, now)
+        reconciler.completed(action, REFUSAL, now)
+    masked = Guest(replace(SPEC, info=SPEC.info.requiring(CpuPolicy((1,)), None)), ALONE)
+    current = replace(current, cluster=replace(current.cluster, guests={UUID: masked}))
+    action, asked = first_action(current, reconciler, now)
+    assert (type(action), asked) == (a.PrepareStandby, now)
 
 
 def test_many_guests_are_spread_with_two_preparations_per_host() -> None:

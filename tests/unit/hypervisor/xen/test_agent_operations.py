@@ -42,7 +42,8 @@ from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirement
 from checkpointd.hypervisor.xen.toolstack.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.primary import main as primary_main
 from checkpointd.util import codec
-from checkpointd.util.domain_info import CpuPolicy, DomainInfo
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import (
     DomainBusyError,
     HypervisorError,
@@ -596,11 +597,11 @@ def described(local: LocalHost, info: DomainInfo, monkeypatch: pytest.MonkeyPatc
 def test_description_has_cpu_policy_and_qemu_version(
     local: LocalHost, monkeypatch: pytest.MonkeyPatch, kind: str, emulator: str | None
 ) -> None:
-    monkeypatch.setattr(requirements, "device_model_version", lambda: "7.2.22")
+    monkeypatch.setattr(requirements, "device_model_version", lambda _: "7.2.22")
     info = replace(info_of(), config={"xen": "4.17", "xl": json.dumps({"c_info": {"type": kind}})})
     reported = described(local, info, monkeypatch).guests[UUID].info
     assert reported == local.describe_guest(UUID)
-    assert (reported.config["cpu_features"], reported.config.get("emulator")) == ("00000003", emulator)
+    assert (reported.cpu.features, reported.emulator) == ((3,), emulator)
 
 
 @pytest.mark.parametrize(
@@ -627,8 +628,8 @@ def test_requirements_are_those_of_the_running_qemu_after_an_upgrade(
     greeting: bytes,
     version: str,
 ) -> None:
-    monkeypatch.setattr(requirements, "device_model_version", lambda: "10.0.2")
-    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: Mock(cpu=CpuPolicy()))
+    monkeypatch.setattr(requirements, "device_model_version", lambda _: "10.0.2")
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: inspection.XenDomainFacts(0, None, CpuPolicy()))
     monkeypatch.setattr(hypervisors, "EMULATORS", bytes(short_tmp_path))
     info, path = replace(info_of(), config={"xl": virtio_config(changes)}), short_tmp_path / f"qmp-libxl-{DOMID}"
     with socket.create_server(str(path), family=socket.AF_UNIX) as qmp, ThreadPoolExecutor() as threads:
@@ -679,9 +680,9 @@ def test_prepare_standby_creates_volume_only_if_all_checks_pass(
     dom0.guest.gone = True
     host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy((0b01,), (13, 0, 8)), mapping_cost=8)
     monkeypatch.setattr(inspection, "inspect_host", lambda: host)
-    monkeypatch.setattr(requirements, "device_model_version", lambda: "7.2.22")
-    config |= {"cpu_features": "00000001", "cpu_leaves": "0000000d:00000000:00000008", "emulator": "7.2.22"}
-    assert refusal(cpu_features="00000003") == "cpu-features-missing"
+    monkeypatch.setattr(requirements, "device_model_version", lambda _: "7.2.22")
+    config |= {"cpu": str(host.cpu), "emulator": "7.2.22"}
+    assert refusal(cpu=str(replace(host.cpu, features=(0b11,)))) == "cpu-features-missing"
     assert refusal(emulator="10.0.2") == refusal(xen="4.20") == "peer-version-older"
     assert refusal(volumes='{"xvda":[4096,4096,""]}') == "disks-unusable"
     monkeypatch.setattr(requirements, "missing", lambda *_: ["the bridge xenbr0"])

@@ -28,7 +28,7 @@ from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.toolstack import eligibility, xl
 from checkpointd.native import Mappings
 from checkpointd.secondary.guest.readiness import ReadinessCheck
-from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, identify

@@ -21,7 +21,7 @@ UUID = "12345678-1234-4234-8234-123456789abc"
 
 def test_cpu_policy_orders_words_like_xen_feature_sets() -> None:
     leaves = {
-        (0x0, 0): {"a": 0xD},
+        (0x0, 0): {"a": 0xD, "b": 7},
         (0x80000000, 0): {"a": 0x80000021},
         (0x1, 0): {"c": 11, "d": 10},
         (0x80000001, 0): {"c": 13, "d": 1 << 29},
@@ -32,13 +32,8 @@ def test_cpu_policy_orders_words_like_xen_feature_sets() -> None:
         (0x80000021, 0): {"a": 21, "c": 31},
     }
     policy = cpu_policy(leaves, 30 << 32 | 29)
-    assert policy.features == (*(10, 11, 1 << 29, 13, 14, 15, 16, 0, 18, 19, 20, 21, 0, 0, 24, 0), *(29, 30, 31))
-    assert policy.leaves == (0xD, 2, 0x80000021)
-
-
-def test_cpu_policy_masks_bits_that_amd_repeats() -> None:
-    """Xen 4.17 gave these bits for a guest on a QEMU CPU. The word's own feature set is 0x20100800."""
-    assert cpu_policy({(0x80000001, 0): {"d": 0x2193FBFD}}, 0).features[2] == 0x20100800
+    assert policy.features == (10, 11, 1 << 29, 13, 14, 15, 16, 0, 18, 19, 20, 21, 0, 0, 24, 0, 31)
+    assert (policy.leaves, policy.vendor, policy.arch_caps) == ((0xD, 2, 0x80000021), 7, 30 << 32 | 29)
 
 
 @pytest.mark.parametrize(

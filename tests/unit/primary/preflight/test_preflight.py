@@ -32,7 +32,7 @@ from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.secondary import preflight
 from checkpointd.secondary.guest.fencer import create_fence
 from checkpointd.util.check_result import CheckResult, Verdict, failed, ok, refused
-from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.errors import (
     CheckpointdError,
     HypervisorError,

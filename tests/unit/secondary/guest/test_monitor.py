@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, FailoverMonitor, HostChecked
+from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, FailoverMonitor, FenceChecked, HostChecked
 from checkpointd.util.problem import Problem
 from tests.support.harness.processes import until
 
@@ -73,6 +73,20 @@ def test_check_hung_is_reported_and_not_started_again(host: Host) -> None:
     host.monitor.close()
     assert host.monitor.problem() is None
     assert host.checks == 2
+
+
+@pytest.mark.parametrize("was_running", [False, True])
+def test_result_for_an_earlier_domain_with_other_needs_does_not_count(host: Host, *, was_running: bool) -> None:
+    monitor, earlier = host.monitor, host.run_check()
+    if not was_running:
+        monitor.on_host_checked(earlier)
+    monitor.start_session(Mock(), "192.0.2.1", needs_fence=False)
+    if was_running:
+        monitor.on_host_checked(earlier)
+    monitor.on_fence_checked(FenceChecked(None, new_session=not was_running))
+    assert (monitor.problem(), monitor.due_ns) == (CHECK_PENDING, host.now_ns)
+    monitor.on_host_checked(host.run_check())
+    assert monitor.problem() is None
 
 
 def test_check_exception_becomes_a_problem(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,8 @@ from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.hypervisor.capacity import pvh_mapping_cost
 from checkpointd.secondary.guest.readiness import HostFacts, ReadinessCheck, assess, drill_shortage
 from checkpointd.util.check_result import MIB, Verdict, first_refusal
-from checkpointd.util.domain_info import CpuPolicy, DomainInfo, HostIdentity
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError
 
 GIB, RAM = 1024 * MIB, 160 * MIB
@@ -164,12 +165,12 @@ def test_unversioned_machine_needs_the_same_release_series_of_qemu() -> None:
 @pytest.mark.parametrize(
     ("cpu", "text"),
     [
-        (replace(CPU, features=(0x0183FBFE, 0x00202001)), "set: 0.0, 1.31)"),
-        (replace(CPU, features=(0xFFFFFFFF, 0x7FFFFFFF)), " 1 features"),
-        (replace(CPU, features=CPU.features[:1]), " 4 features"),
-        (replace(CPU, leaves=(0xB, 2, 0x80000021)), "0xd > 0xb"),
-        (replace(CPU, leaves=(0xD, 0, 0x80000021)), "0x2 > 0x0"),
-        (replace(CPU, leaves=(0xD, 2, 0x80000008)), "0x80000021 > 0x80000008"),
+        (replace(CPU, features=(0x0183FBFE, 0x00202001)), " 2 of the guest's CPU features"),
+        (replace(CPU, features=CPU.features[:1]), " 4 of the guest's CPU features"),
+        (replace(CPU, leaves=(0xB, 2, 0x80000021)), "CPUID leaves"),
+        (replace(CPU, leaves=(0xD, 0, 0x80000021)), "CPUID leaves"),
+        (replace(CPU, leaves=(0xD, 2, 0x80000008)), "CPUID leaves"),
+        (replace(CPU, vendor=1), "another vendor"),
     ],
 )
 def test_older_cpu_is_refused(cpu: CpuPolicy, text: str) -> None:

@@ -20,10 +20,13 @@ def missing_on(config: object, root: Path) -> list[str]:
 
 
 def test_emulator_installed_returns_its_version(tmp_path: Path) -> None:
-    assert requirements.device_model_version(str(tmp_path)) == ""
+    assert requirements.device_model_version("{}", str(tmp_path)) == ""
     (tmp_path / "usr/libexec").mkdir(parents=True)
     script(tmp_path / "usr/libexec/xen-qemu-system-i386", "echo 'QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)'")
-    assert requirements.device_model_version(str(tmp_path)) == "7.2.22"
+    assert requirements.device_model_version("{}", str(tmp_path)) == "7.2.22"
+    script(tmp_path / "usr/libexec/own-qemu", "echo 'QEMU emulator version 9.1.0'")
+    config = json.dumps({"b_info": {"device_model": "/usr/libexec/own-qemu"}})
+    assert requirements.device_model_version(config, str(tmp_path)) == "9.1.0"
 
 
 def test_kernel_found_by_bootloader_is_not_required(tmp_path: Path) -> None:

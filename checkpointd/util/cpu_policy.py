@@ -1,0 +1,117 @@
+"""Compares the CPU of a Xen guest with those of hosts, and derives the `cpuid` setting that makes it fit them. Pure.
+
+At a restore Xen checks only the highest leaves, and silently removes the features that the host does not have. The
+guest has read them at its boot, and keeps using them.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import product, zip_longest
+from typing import Final, TypeAlias
+
+Register: TypeAlias = tuple[int, int, str]  # of CPUID: the leaf, the subleaf, and "a" to "d"
+
+WORDS: Final = (  # those of Xen's feature set that CPUID returns (public/arch-x86/cpufeatureset.h)
+    *((0x1, 0, "d"), (0x1, 0, "c"), (0x80000001, 0, "d"), (0x80000001, 0, "c"), (0xD, 1, "a"), (0x7, 0, "b")),
+    *((0x7, 0, "c"), (0x80000007, 0, "d"), (0x80000008, 0, "b"), (0x7, 0, "d"), (0x7, 1, "a"), (0x80000021, 0, "a")),
+    *((0x7, 1, "b"), (0x7, 2, "d"), (0x7, 1, "c"), (0x7, 1, "d"), (0x80000021, 0, "c")),
+)
+LIMITS: Final = ((0x0, 0, "a"), (0x7, 0, "a"), (0x80000000, 0, "a"))  # each has the highest leaf of its kind
+_INDEXED: Final = (0x4, 0x7, 0xB, 0xD)  # the leaves with subleaves
+# Bits that a guest can keep on any host. Xen sets some of them itself, so that a host's policy never has them.
+_HARMLESS: Final = {
+    (0x1, 0, "d"): 1 << 28,  # HTT: libxl defines the topology
+    (0x1, 0, "c"): 1 << 27,  # OSXSAVE: a copy of a bit of CR4
+    (0x80000001, 0, "d"): 0x0183F3FF,  # AMD's copies of leaf 1
+    (0x80000001, 0, "c"): 1 << 1,  # CMP_LEGACY: like HTT
+    (0x7, 0, "b"): 1 << 6 | 1 << 13 | 1 << 9,  # FDP_EXCP_ONLY, NO_FPU_SEL: always the host's; ERMS: only a speed
+    (0x7, 0, "c"): 1 << 4,  # OSPKE: like OSXSAVE
+    (0x7, 0, "d"): 1 << 4 | 1 << 10,  # FSRM: like ERMS; MD_CLEAR: the guest executes VERW, which every CPU has
+    (0x7, 1, "a"): 0b111 << 10,  # FZRM, FSRS, FSRCS: like ERMS
+    (0x80000021, 0, "a"): 1 << 5 | 0b11 << 10 | 1 << 19,  # VERW_CLEAR: like MD_CLEAR; the others are like ERMS
+}
+_HARMLESS_CAPS: Final = 1 << 2 | 1 << 19 | 1 << 17 | 1 << 28  # RSBA, RRSBA: flaws; FB_CLEAR, RFDS_CLEAR: like MD_CLEAR
+_CAPS_WORD, _CAPS_BIT = (0x7, 0, "d"), 1 << 29  # ARCH_CAPS: the CPU has MSR_ARCH_CAPABILITIES
+_ANY: Final = "x" * 32  # a mask that changes no bit
+
+
+@dataclass(frozen=True, slots=True)
+class CpuPolicy:
+    """The CPU that a guest sees, or the most that a host can offer. Empty: unknown."""
+
+    features: tuple[int, ...] = ()  # the registers of WORDS
+    leaves: tuple[int, ...] = ()  # those of LIMITS
+    native: tuple[int, ...] = ()  # of a host: the `leaves` of a new domain, which Xen 4.19 and later allow to exceed
+    vendor: int = 0  # ebx of leaf 0
+    arch_caps: int = 0  # MSR_ARCH_CAPABILITIES: mostly the flaws that the CPU does not have
+
+    def __str__(self) -> str:
+        groups = self.features, self.leaves, self.native, (self.vendor, self.arch_caps)
+        return "/".join(":".join(f"{word:x}" for word in group) for group in groups)
+
+    @classmethod
+    def parse(cls, text: str) -> CpuPolicy:
+        """Return the policy for a result of str(), or an empty one for any other text."""
+        with suppress(ValueError):
+            groups = (tuple(int(word, 16) for word in re.findall("[0-9a-f]{1,16}", each)) for each in text.split("/"))
+            features, leaves, native, (vendor, arch_caps) = groups
+            return cls(features, leaves, native, vendor, arch_caps)
+        return cls()
+
+    def missing_on(self, host: CpuPolicy) -> dict[Register, int]:
+        """Return the bits of each register that this CPU has, and that are not safe to use on `host`."""
+        pairs = dict(zip(WORDS, zip_longest(self.features, host.features, fillvalue=0), strict=False))
+        if self.arch_caps & ~host.arch_caps & ~_HARMLESS_CAPS:  # a list of masks can only hide the entire MSR
+            ours, theirs = pairs.get(_CAPS_WORD, (0, 0))
+            pairs[_CAPS_WORD] = ours, theirs & ~_CAPS_BIT
+        missing = {word: ours & ~theirs & ~_HARMLESS.get(word, 0) for word, (ours, theirs) in pairs.items()}
+        return {word: bits for word, bits in missing.items() if bits}
+
+
+def cpuid_setting(guest: CpuPolicy, hosts: Iterable[CpuPolicy], config: str) -> str:
+    """Return the setting for xl.cfg(5) with which the guest boots on each of the hosts of its vendor, and then fits all
+    others. It includes the masks in `config` (libxl's JSON), and may be wrapped at any space.
+
+    Xen itself removes the features and the XSAVE components that depend on a masked feature.
+    """
+    hosts = [host for host in hosts if host.features and host.vendor == guest.vendor]
+    masks = _masks_of(config)
+    for cpu, host in product((guest, *hosts), hosts):
+        for word, bits in cpu.missing_on(host).items():
+            masks[word] = _without(masks.get(word, _ANY), bits)
+    highest = dict.fromkeys(LIMITS, 0)
+    for word, used, *offered in zip(LIMITS, guest.leaves, *(host.native for host in hosts), strict=False):
+        highest[word] = min([used, *offered]) if word in masks else min(offered, default=used)
+        if max([used, *offered]) > highest[word]:
+            masks[word] = f"{highest[word]:032b}"
+    basic, structured, extended = highest.values()
+    entries = [
+        f'"{leaf:#x}{f",{subleaf}" * (leaf in _INDEXED)}:e{register}x={mask}"'
+        for (leaf, subleaf, register), mask in sorted(masks.items())
+        # libxl does not create the domain if a mask is for a leaf that the host does not have.
+        if not (basic < leaf < 0x40000000 or leaf > max(extended, 0x80000000) or (leaf == 7 and subleaf > structured))
+    ]
+    return f"cpuid=[ {', '.join(entries)} ]"
+
+
+def _without(mask: str, bits: int) -> str:
+    return "".join("0" if bits >> (31 - index) & 1 else old for index, old in enumerate(mask))
+
+
+def _masks_of(config: str) -> dict[Register, str]:
+    """Return the valid masks in libxl's JSON, which may come from another host."""
+    masks: dict[Register, str] = {}
+    with suppress(ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
+        policy = json.loads(config)["b_info"]["cpuid"]
+        is_list = isinstance(policy, list)  # before libxl had masks for MSRs
+        for entry, register in product(policy if is_list else policy["cpuid"], "abcd"):
+            if re.fullmatch("[01xks]{32}", mask := entry.get(f"e{register}x", "")):
+                masks[int(entry["leaf"]) & 0xFFFFFFFF, int(entry.get("subleaf", 0)), register] = mask
+        if not is_list and policy["msr"]:
+            masks[_CAPS_WORD] = _without(masks.get(_CAPS_WORD, _ANY), _CAPS_BIT)
+    return masks
