@@ -35,6 +35,7 @@ DOM0_WEIGHT = 512
 # Xen needs svm and npt for PVH guests. Every real processor has the other features. (`max` crashes dom0's kernel.)
 # No cx16: after cmpxchg16b, QEMU 7.2 may leave an operand in the flags, which crashes Linux (docs/design/lab.md).
 CPU = "qemu64,-cx16,+svm,+npt,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq"
+OLDER_CPU = "qemu64,level=0xb,-cx16,+svm,+npt,+ssse3,+sse4.1"  # it has fewer features, and fewer CPUID leaves
 # In virtual time, an idle host's clock runs at this share of the wall clock's rate. A busy host's does about the same,
 # so that waiting for the peer takes as long as the peer's work.
 IDLE_RATE = 0.1
@@ -63,6 +64,7 @@ class HostConfig:
     virtual_time: bool = False  # each instruction takes 1 ns of the host's clock (docs/design/lab.md)
     # Whether the host's clock runs at IDLE_RATE even without virtual time. A snapshot does not depend on that.
     slow_clock: bool = field(default=False, repr=False)
+    cpu_model: str = field(default=CPU, repr=False)  # QEMU's -cpu; a snapshot needs the default
 
     @property
     def xen_line(self) -> str:
@@ -142,7 +144,7 @@ class Machine:
             *("-monitor", f"unix:{self._file('monitor')},server=on,wait=off", "-serial", f"file:{self.serial}"),
             *("-D", self._file("log")),
             *config.chipset,
-            *("-cpu", CPU),
+            *("-cpu", config.cpu_model),
             *("-smp", str(config.cpus), "-m", str(config.memory or suite.memory)),
             *("-kernel", made / "xen.elf", "-append", config.xen_line),
             *("-initrd", f"{made / 'vmlinuz'} {KERNEL_LINE} systemd.hostname={self.name},{made / 'initrd.img'}"),

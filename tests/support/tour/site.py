@@ -19,7 +19,7 @@ from typing import Any
 from checkpointd.util.closing import Closing
 from tests.support.lab import database, switch
 from tests.support.lab.guests import ADDRESS, MAC
-from tests.support.lab.machine import HostConfig, Machine
+from tests.support.lab.machine import CPU, HostConfig, Machine
 from tests.support.lab.paths import HOSTS, SUITES, LabError, Place
 from tests.support.tour import client, package
 
@@ -155,10 +155,10 @@ class Host(Closing):
         with self.logs("journal is complete"):
             self.run("logger the journal is complete")
 
-    def power_on(self) -> None:
-        """Boot the host, and wait for that."""
+    def power_on(self, cpu_model: str = CPU) -> None:
+        """Boot the host, and wait for that. No later step can start from a host with another `cpu_model`."""
         log(f"{self.name}: power on")
-        self.machine.power_on(SUITE, self._build.host, self._build.config)
+        self.machine.power_on(SUITE, self._build.host, replace(self._build.config, cpu_model=cpu_model))
         self.machine.wait_up(LIMIT)
         self.attach("--boot --lines=all")
         if self.update():  # it was off in the snapshot

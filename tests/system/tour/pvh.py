@@ -8,6 +8,7 @@ import secrets
 from tests.support.docs.examples import code_block
 from tests.support.harness import advice
 from tests.support.lab.guests import ADDRESS
+from tests.support.lab.machine import OLDER_CPU
 from tests.support.tour import debian
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel, until
@@ -403,6 +404,26 @@ def resize(site: Site) -> None:
     fail_over(site, site.a, site.b)
     site.b.run("xl list web", " 224 ")
     site.guest("blockdev --getsize64 /dev/xvda", str(512 << 20))
+
+
+@step(after=protect)
+def older_cpu(site: Site) -> None:
+    """The standby returns with an older CPU. With the printed `cpuid` setting, the guest is protected and fails over.
+
+    PostgreSQL computes its checksums with SSE 4.2 if the guest's CPU has that.
+    """
+    a, b = site.a, site.b
+    site.guest("grep -m 1 flags /proc/cpuinfo", "sse4_2")
+    site.cut_power(b)
+    with a.logs("b cannot be the standby. The secondary does not support"):
+        b.power_on(OLDER_CPU)
+    site.served_by(a)
+    status = a.run("until checkpointd status >status; grep -q cpuid= status; do sleep 1; done; cat status")
+    assert re.search(rf"(?s)DEGRADED.*web +unprotected.*`checkpointd configure web {FILE} --restart`", status)
+    setting = re.findall(r"cpuid=\[[^]]*]", status)[0]
+    reconfigure(site, f"{PVH}{setting}\n")
+    assert "sse4_2" not in site.guest("grep -m 1 flags /proc/cpuinfo", "sse4_1")
+    fail_over(site, a, b)
 
 
 @step(after=protect)
