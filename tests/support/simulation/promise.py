@@ -60,9 +60,18 @@ FAULTS = {
 MEMBERS = ("a b w", "b w a", "a b c", "w a b", "a w x", "a b c w x")
 
 
+def faults_of(host: Host) -> set[str]:
+    present = {
+        "damaged": host.domain is not None and host.domain.damaged,
+        "storage": host.storage != "works",
+        "state directory": host.store.condition == "dead",
+        "uplink": not host.uplink,
+    }
+    return {fault for fault, is_present in present.items() if is_present}
+
+
 def is_unfit(host: Host) -> bool:
-    damaged = host.domain is not None and host.domain.damaged
-    return damaged or host.storage != "works" or host.store.condition == "dead" or not host.uplink
+    return bool(faults_of(host))
 
 
 class _Yield(NamedTuple):
@@ -79,15 +88,18 @@ class MoveOracle:
         self._owner = world.hosts[0]
         self._fault_ns = dict.fromkeys(world.hosts, 0)  # when each was last unfit, or unresponsive
         self._outage_ns = dict.fromkeys(world.hosts, -RECENT_NS)  # when each last had a fault that stops a guest
-        self._fit_ns = dict.fromkeys(world.hosts, world.now)
+        self._began_ns: dict[Host, dict[str, int]] = {host: {} for host in world.hosts}  # of each present fault
         self._handover: _Yield | None = None  # by the present owner
         self._last: _Yield | None = None  # that has brought the guest to it
         world.listeners.append(self._on_event)
         self._sample()
 
     def _sample(self) -> None:
+        self._world.after(TICK, self._sample)
+        self._observe()
+
+    def _observe(self) -> None:
         world = self._world
-        world.after(TICK, self._sample)
         for host in world.hosts:
             failed = is_unfit(host)
             is_cut = any(channel == "replication" and host.name in ends for channel, *ends in world.network.cut)
@@ -96,8 +108,7 @@ class MoveOracle:
             has_failed_disk = host.storage == "fails" or host.storage_has_hung_for(HANG_NS / SECOND)
             if has_failed_disk or (host.domain and host.domain.damaged) or not host.uplink:
                 self._outage_ns[host] = world.now
-            if not failed:
-                self._fit_ns[host] = world.now
+            self._began_ns[host] = {fault: self._began_ns[host].get(fault, world.now) for fault in faults_of(host)}
 
     def _on_event(self, entry: str) -> None:
         name, _, event = entry.partition(": ")
@@ -112,8 +123,9 @@ class MoveOracle:
         now, owner, last = self._world.now, self._owner, self._last
         assert owner.record.peer is not None
         standby = self._world.host(owner.record.peer.host)
+        self._observe()
         require(self._has_cause(), f"needless move: {owner} yields, and has no fault")
-        unfit_for = (now - self._fit_ns[standby]) / SECOND if is_unfit(standby) else 0
+        unfit_for = (now - min(self._began_ns[standby].values(), default=now)) / SECOND
         require(unfit_for < PROBE_DELAY + 2, f"futile move: {standby} has been unfit for {unfit_for:.1f} s")
         assert owner.domain is not None
         assert owner.domain.handover is not None
