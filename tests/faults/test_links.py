@@ -19,7 +19,7 @@ from checkpointd.daemon.states import GuestState
 from checkpointd.ha import requests, start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.primary.machine.window import SLOW_START_BYTES
-from checkpointd.primary.send.sender import SEND_TIMEOUT
+from checkpointd.primary.send import sender
 from checkpointd.util.proc import is_stopped
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.kv import KvClient, UdpTransport
@@ -181,16 +181,17 @@ def start_on_slow_link(site: Site, rate: str, load: str, *options: str) -> None:
     first = site.client.request("load", "96@640").step
     until(lambda: site.client.request("ping").step > first + 96 * 64, "a write to each of their cache lines")
     site.client.request("load", load)
-    site.hosts["a"].ip("link set link0 txqueuelen 12")  # packets of each priority; half a second
-    site.hosts["a"].tc(f"qdisc add dev link0 root handle 1: tbf rate {rate} burst 4kb limit 16kb")
-    site.hosts["a"].tc("qdisc add dev link0 parent 1:1 pfifo_fast")  # heartbeats come first, and none is lost
+    site.hosts["a"].tc(f"qdisc add dev link0 root tbf rate {rate} burst 4kb limit 1mb")
+    with site.hosts["b"].entered():  # TCP's small window keeps that queue short, and so no packet is lost
+        Path("/proc/sys/net/ipv4/tcp_rmem").write_text("4096 16384 16384")
     site.start(*options, links=1)
 
 
 @pytest.mark.slow
+@pytest.mark.expiring("primary.send.sender.SEND_TIMEOUT")
 def test_part_that_takes_longer_than_the_send_timeout_is_sent_once(site: Site) -> None:
-    kbits = SLOW_START_BYTES * 8 / 1000 / (1.5 * SEND_TIMEOUT)
-    start_on_slow_link(site, f"{kbits:.0f}kbit", "0")
+    kbits = SLOW_START_BYTES * 8 / 1000 / (2 * sender.SEND_TIMEOUT)
+    start_on_slow_link(site, f"{kbits:.0f}kbit", "0", "--heartbeat=1s")
     site.primary.state("protected")
     assert "Sending epoch" not in site.primary.text()
     site.check_one_session()

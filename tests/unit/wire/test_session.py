@@ -214,7 +214,7 @@ def test_round_trip_is_minimum_of_replies() -> None:
 def test_late_replies_make_heartbeats_rarer_within_both_timeouts(
     delay_ms: int, primary_ms: int, secondary_ms: int, period_ms: int
 ) -> None:
-    session, now = opened(), 1000 * MS
+    session, now = opened(), 2000 * MS
     session.peer_timeout_ns = primary_ms * MS
     receive(session, replace(HELLO_ACK, peer_timeout_ns=secondary_ms * MS))
     receive(session, HeartbeatAck(1, now - MS, None), now)
