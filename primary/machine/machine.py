@@ -50,7 +50,7 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
-from checkpointd.primary.machine.output_delay import OutputDelayLimit
+from checkpointd.primary.machine.output_delay import OutputDelayLimit, reply_ns
 from checkpointd.primary.machine.scheduler import NEVER, Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
@@ -794,8 +794,7 @@ class PrimaryMachine:
         if self._switchover.ends_capture:  # it has its own limit, and a yield needs the replica
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         elif waiting_ns:
-            reply_ns = min(2 * self._last_tick[0].delay_ns, limit_ns // 2)  # for INVALIDATE; its delay may double
-            waiting_ns = self.flow.waited(waiting_ns, self._now) + reply_ns
+            waiting_ns = self.flow.waited(waiting_ns, self._now) + reply_ns(self._last_tick[0].delay_ns, limit_ns)
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
             waiting_ns += limit_ns  # the client would wait that long in vain
         if self._invalidation is not None:

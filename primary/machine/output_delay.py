@@ -11,6 +11,13 @@ INVALIDATE_FRACTION = 0.9  # of the limit, at which INVALIDATE is sent; the outp
 BACKOFF_RESET_NS = 60_000_000_000  # the backoff is reset once the guest has been protected for this long
 BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubles with each further time
 MAX_BACKOFF_NS = 960_000_000_000
+REPLY_DELAYS = 4  # of heartbeats, for the reply to INVALIDATE; a starved secondary has taken that long
+MAX_REPLY_FRACTION = 0.6  # of the limit; by default enough for a peer timeout, and for the agent to end the term
+
+
+def reply_ns(delay_ns: int, limit_ns: int) -> int:
+    """Return how much earlier INVALIDATE is sent to a secondary whose heartbeats have this delay."""
+    return min(REPLY_DELAYS * delay_ns, round(MAX_REPLY_FRACTION * limit_ns))
 
 
 class OutputDelayLimit:

@@ -182,7 +182,7 @@ def test_suspend_timeout_without_buffered_packets_keeps_replica() -> None:
     assert e.SendInvalidate not in kinds(steps)
 
 
-@pytest.mark.parametrize(("delay_ms", "waited_ms"), [(0, 4500), (600, 3300), (3000, 2000)])
+@pytest.mark.parametrize(("delay_ms", "waited_ms"), [(0, 4500), (600, 2100), (3000, 1500)])
 def test_invalidation_starts_earlier_if_its_reply_will_be_late(delay_ms: int, waited_ms: int) -> None:
     machine, now = protected(ack_timeout_ns=10_000 * MS), 5200 * MS
     send_next(machine)
