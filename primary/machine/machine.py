@@ -247,7 +247,9 @@ class PrimaryMachine:
     @property
     def sync_delay_ns(self) -> int:
         """Tick.delay_ns, if no client waits for the secondary. A sync repeats its requests that much later."""
-        return self._last_tick[0].delay_ns if self.sync_may_wait else 0
+        tick, _ = self._last_tick
+        replies = self._now - tick.last_contact_ns <= self.policy.ack_timeout_ns
+        return tick.delay_ns if self.sync_may_wait and replies else 0
 
     @property
     def allowance_ns(self) -> int:
