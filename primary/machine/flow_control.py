@@ -23,7 +23,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.primary.machine.admission import BURST_NS, REQUEST_NS, Admission
 from checkpointd.primary.machine.hot_set import HotSet
 from checkpointd.primary.machine.scheduler import NEVER
-from checkpointd.primary.machine.window import Window
+from checkpointd.primary.machine.window import MAX_DELAY_SHARE, Window
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.events import Staged
@@ -230,6 +230,13 @@ class FlowControl:
         if len(self.window.parts) > 1 or self._run_ns <= RUN_AFTER_ACK_NS:
             return latest
         return min(self.window.drained_at + RUN_AFTER_ACK_NS - self._run_ns, latest)
+
+    def runs_before_checkpoint(self, now: int) -> bool:
+        """Return whether to end a long suspension that waits for the last parts of a sync. The next checkpoint starts
+        to buffer the output, so a client would otherwise wait for those three parts, and then for two epochs.
+        """
+        is_due = self._ceiling is None and self._run_ns is None
+        return is_due and now - (self._suspended_ns or now) > MAX_DELAY_SHARE * self.window.limit_ns
 
     # ------------------------------------------------------------ the backlog
 

@@ -645,7 +645,7 @@ class PrimaryMachine:
         ends = self._invalidation or self.state is PrimaryState.STOPPED or self._next.phase is CapturePhase.DRAIN
         if ends or self._capture_stopped:
             self.flow.interrupt()
-        if self._now >= self.flow.resume_at:
+        if self._now >= self.flow.resume_at or (self.sync_may_wait and self.flow.runs_before_checkpoint(self._now)):
             self.flow.resumed(self._now)
             if not self._switchover.guest_stopped:  # otherwise the switchover has taken over the suspension
                 self._out.insert(0, e.ResumeGuest())  # first: the others may block, or must be last

@@ -113,6 +113,20 @@ def test_link_of_the_reported_rate_protects_the_guest() -> None:
     assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
 
 
+@pytest.mark.parametrize(
+    ("megabits", "round_trip_ms", "factor"), [(10, 1, 30), (40, 150, 3), (100, 40, 100), (100, 600, 0.4)]
+)
+def test_admitted_guest_stays_protected_after_its_sync(megabits: int, round_trip_ms: int, factor: float) -> None:
+    """The guest writes `factor` times as fast as the link."""
+    link = megabits * MEGABIT
+    ram = round(12 * link / MIB) * MIB
+    guest = client_of(Load(3 * ram // 4, factor * link), ram)
+    host = Host([guest], link, round_trip_ms * MS)
+    host.run(90)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
 def test_sync_completes_soon_after_the_load_ends() -> None:
     host, guest = too_busy()
     guest.load = IDLE
