@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 # Twice what the suspend of an idle Linux guest dirties. A throttle could not make such epochs any smaller.
 MIN_WINDOW_BYTES: Final = 8 << 20
-# On a slow link the window is smaller still: it takes at most this share of --max-output-delay, because a client waits
-# for up to three epochs. The same time limits the parts of a sync.
+# Even on a slow link or with a long --interval, the window takes at most this share of --max-output-delay, because a
+# client waits for up to three epochs. The same time limits the parts of a sync.
 MAX_DELAY_SHARE: Final = 0.2
 MIN_PART_BYTES: Final = 64 << 10  # half a second at 1 Mb/s
 # A session's first parts have this size, because the rate is not known yet. Each ack multiplies it, as in TCP.
@@ -70,7 +70,7 @@ class Window:
         self._policy, self.limit_ns = policy, policy.delay_limit_ns
         self.target_ns = max(policy.interval.ns, BASE_INTERVAL if self.has_clients else LONG_TRANSFER_NS)
         least = min(max(self._bytes_in(MAX_DELAY_SHARE * self.limit_ns), MIN_PART_BYTES), MIN_WINDOW_BYTES)
-        in_time = max(self._bytes_in(self.target_ns), least)
+        in_time = max(self._bytes_in(min(self.target_ns, MAX_DELAY_SHARE * self.limit_ns)), least)
         self.nbytes = round(min(in_time, self._most_bytes, MAX_WINDOW_FILL * policy.checkpoint_bytes))
 
     def set_clients(self, *, has_clients: bool) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from checkpointd.primary.machine import PrimaryState, admission, policy
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.scheduler import Fixed
 from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, SECOND, Guest, Host, Load
 from tests.support.rigs.primary_machine import BASE, MS
 
@@ -123,6 +124,15 @@ def test_admitted_guest_stays_protected_after_its_sync(megabits: int, round_trip
     guest = client_of(Load(3 * ram // 4, factor * link), ram)
     host = Host([guest], link, round_trip_ms * MS)
     host.run(90)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
+@pytest.mark.parametrize("interval_ns", [SECOND, 2 * SECOND])
+def test_long_interval_does_not_cost_a_busy_guest_its_protection(interval_ns: int) -> None:
+    guest = Guest(Load(GIB, 4e8), 5 * GIB // 4, 512 * MIB, interval=Fixed(interval_ns), request_ns=2 * MS)
+    host = Host([guest])
+    host.run(70)
     assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
     assert guest.longest_wait(host.now) <= LIMIT
 
