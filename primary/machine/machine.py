@@ -445,7 +445,7 @@ class PrimaryMachine:
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event)
         self.flow.window.round_trip_ns, self.flow.window.disk_limit = event.round_trip_ns, event.write_window
-        self._switchover.tick(self.policy.retry_interval_ns, self._now)
+        self._switchover.tick(self.policy, self._waited(event.waiting_ns), self._now)
         if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
@@ -788,6 +788,10 @@ class PrimaryMachine:
 
     # ------------------------------------------------------------ invalidation, followed by a new session
 
+    def _waited(self, reply_ns: int) -> int:
+        """Return how long a client may have waited, whose reply has been buffered for `reply_ns`."""
+        return self.flow.waited(self._switchover.waited(reply_ns, self._now), self._now)
+
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one before a client has waited for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
@@ -795,7 +799,7 @@ class PrimaryMachine:
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         elif waiting_ns:
             reply_ns = min(2 * self._last_tick[0].delay_ns, limit_ns // 2)  # for INVALIDATE; its delay may double
-            waiting_ns = self.flow.waited(waiting_ns, self._now) + reply_ns
+            waiting_ns = self._waited(waiting_ns) + reply_ns
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
             waiting_ns += limit_ns  # the client would wait that long in vain
         if self._invalidation is not None:

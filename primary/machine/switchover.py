@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -13,7 +12,9 @@ from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.flow_control import LATE_REPLY_NS
 from checkpointd.primary.machine.policy import PrimaryPolicy
+from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util.fitness import Fault
 from checkpointd.util.problem import Problem
@@ -67,7 +68,7 @@ class Switchover:
         self._last_checkpoint = True  # False: the secondary continues from what it has acked, as in a failover
         self._sent_ns = 0  # when the request was last sent
         self._stopped_ns = 0  # from SENDING on: when the guest was stopped
-        self._latest = math.inf  # for the ack of the last epoch, so that clients wait for at most --max-output-delay
+        self._cancelled = (NEVER, NEVER)  # when the last cancelled one has stopped and resumed the guest
 
     @property
     def is_pending(self) -> bool:
@@ -123,12 +124,20 @@ class Switchover:
                 self._step, self._stopped_ns = SwitchoverStep.STORING, now
                 self._emit(e.StoreHandover(epoch, self._fault))
 
-    def tick(self, retry_interval_ns: int, now: int) -> None:
-        """Cancel a step that has timed out, or repeat the request."""
+    def waited(self, reply_ns: int, now: int) -> int:
+        """Like FlowControl.waited(), for the time in which a switchover has kept the guest stopped."""
+        if self.guest_stopped:
+            return max(reply_ns, now - self._stopped_ns)
+        start, end = self._cancelled
+        return now - start if reply_ns and start < now - reply_ns <= end + LATE_REPLY_NS else reply_ns
+
+    def tick(self, policy: PrimaryPolicy, waited_ns: int, now: int) -> None:
+        """Cancel a step that has timed out, or repeat the request. `waited_ns`: the longest wait of a client so far."""
         preparing = self._step is SwitchoverStep.PREPARING
-        if self.is_pending and now >= self._deadline:
+        is_late = self._step is SwitchoverStep.SENDING and waited_ns >= policy.suspension_limit_ns
+        if (self.is_pending and now >= self._deadline) or (is_late and not self._is_urgent):
             self.cancel(problems.READINESS_TIMEOUT if preparing else problems.LAST_EPOCH_TIMEOUT, now)
-        elif preparing and now - self._sent_ns > retry_interval_ns:
+        elif preparing and now - self._sent_ns > policy.retry_interval_ns:
             self._send_request(now)
 
     def answered(self, problem: Problem | None, timeout_ns: int, now: int) -> None:
@@ -144,14 +153,12 @@ class Switchover:
     def staged(self, pause_ns: int, policy: PrimaryPolicy, now: int) -> None:
         """Record the last checkpoint."""
         self._step, self._stopped_ns = SwitchoverStep.SENDING, now - pause_ns
-        if not self._is_urgent:
-            self._latest = now + policy.suspension_limit_ns
         self.progressed(policy.ack_timeout_ns, now)
 
     def progressed(self, timeout_ns: int, now: int) -> None:
         """Restart the timeout of the last epoch, which takes as long as the guest's writes require."""
         if self._step in (SwitchoverStep.CAPTURING, SwitchoverStep.SENDING):
-            self._deadline = round(min(now + timeout_ns, self._latest))
+            self._deadline = now + timeout_ns
 
     def acked(self, epoch: int) -> None:
         """Record the ack of any epoch. The last one is the only one in flight."""
@@ -168,6 +175,7 @@ class Switchover:
     def cancel(self, cause: Problem, now: int) -> None:
         """End the pending switchover, if any. Its last epoch becomes an ordinary one."""
         if self.guest_stopped:
+            self._cancelled = self._stopped_ns, now
             self._emit(e.ResumeGuest())
         if self.is_pending:
             self._step = None
@@ -181,7 +189,7 @@ class Switchover:
 
     def _start(self, fault: Fault | None, now: int, *, urgent: bool = False) -> None:
         self._step, self._deadline, self._is_urgent = SwitchoverStep.PREPARING, now + READY_TIMEOUT_NS, urgent
-        self.problem, self._fault, self._last_checkpoint, self._latest = None, fault, fault is None, math.inf
+        self.problem, self._fault, self._last_checkpoint = None, fault, fault is None
         self._send_request(now)
 
     def _send_request(self, now: int) -> None:

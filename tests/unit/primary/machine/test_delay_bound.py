@@ -164,9 +164,11 @@ def test_slow_volume_on_the_standby_does_not_freeze_the_guest(apply_rate: float)
     assert guest.longest_wait(host.now) <= LIMIT
 
 
-def test_switchover_that_would_exceed_the_limit_is_cancelled() -> None:
-    guest = client_of(Load(4 * MIB, 1e12), 48 * MIB)
-    host = slowed(guest, GIGABIT)
+@pytest.mark.parametrize("megabits_before", [1000, 20])
+def test_switchover_that_would_exceed_the_limit_is_cancelled(megabits_before: int) -> None:
+    """A request arrives when the guest stops. Earlier ones may have waited for the epochs before."""
+    guest = Guest(Load(4 * MIB, 1e12), 48 * MIB, request_ns=2 * MS)
+    host = slowed(guest, megabits_before * MEGABIT)
     host.run(1)
     guest.inbox.append((host.now, e.SwitchoverRequested()))
     while not guest.machine.guest_stopped:
