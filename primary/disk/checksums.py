@@ -44,11 +44,11 @@ class LocalChecksums:
     found: list[RegionChecksums] | RegionSet  # for the callback of compare() or find_holes()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _PendingRequest:
     request: RegionsRequest | HolesRequest
     callback: Callable[[Any], None]  # receives LocalChecksums.found
-    sent_at: float  # s, by the engine's clock
+    waits_since: float  # s, by the engine's clock: when it was sent, or the last reply to an earlier one has arrived
 
 
 class RegionComparer:
@@ -91,6 +91,9 @@ class RegionComparer:
 
     def on_remote(self, reply: RegionsReply | HolesReply, key: DigestKey) -> None:
         """Accept the secondary's reply, and start the local read. `key` is the session's."""
+        for number, later in self._pending.items():  # the secondary serves them in order
+            if number > reply.number:
+                later.waits_since = self._clock() / 1e9
         pending = self._pending.get(reply.number)
         if pending is None or reply.number in self._answered:
             return
@@ -120,7 +123,7 @@ class RegionComparer:
         """
         now = self._clock() / 1e9
         for number, pending in [*self._pending.items()]:
-            if now - pending.sent_at > REQUEST_TIMEOUT and number not in self._answered:
+            if now - pending.waits_since > REQUEST_TIMEOUT and number not in self._answered:
                 del self._pending[number]
                 self._request(pending.request, pending.callback)
 
