@@ -192,7 +192,7 @@ class Operations(Procedure):
         if wanted is None and survey.guest(uuid).awaits_reboot:  # any other host would need a full copy of the disks
             needs_standby = False
         prefers_other = wanted is not None and wanted.id not in (guest.record.standby, spec.preferred_standby)
-        admits = needs_standby or (wanted is not None and wanted.id != guest.record.standby)
+        admits = needs_standby or prefers_other or (wanted is not None and guest.record.standby is None)
         if wanted and admits:
             self._require_available(survey, wanted, survey.owner(uuid), spec.name)
         differs = spec != guest.spec or needs_standby or prefers_other

@@ -455,6 +455,19 @@ def test_protect_again_after_a_move_to_its_standby_applies_the_options(protected
     assert protected.options.overrides == {"interval": "50ms"}
 
 
+@pytest.mark.parametrize("fault", ["drained", "unreachable", "full"])
+def test_protect_again_succeeds_after_its_standby_was_replaced(protected: FakeCluster, fault: str) -> None:
+    assert protected.run("drain beta")[0] == 0
+    if fault != "drained":
+        assert protected.run("undrain beta")[0] == 0
+        protected.beta.refusal = NO_SPACE
+    if fault == "unreachable":
+        protected.beta.server.close()
+    before = protected.web
+    code, output = protected.run("protect web --standby beta")
+    assert (code, "protected by gamma" in output, protected.web) == (0, True, before), output
+
+
 def test_protect_with_options_that_the_primary_refuses_changes_nothing(protected: FakeCluster) -> None:
     protected.refuses("protect web --interval 50ms --heartbeat 300ms", 2, "too long for the secondary")
 
