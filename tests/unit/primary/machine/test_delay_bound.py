@@ -9,6 +9,7 @@ import pytest
 
 from checkpointd.primary.machine import PrimaryState, admission, policy
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.scheduler import Fixed
 from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, SECOND, Guest, Host, Load
 from tests.support.rigs.primary_machine import BASE, MS
 
@@ -113,6 +114,29 @@ def test_link_of_the_reported_rate_protects_the_guest() -> None:
     assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
 
 
+@pytest.mark.parametrize(
+    ("megabits", "round_trip_ms", "factor"), [(10, 1, 30), (40, 150, 3), (100, 40, 100), (100, 600, 0.4)]
+)
+def test_admitted_guest_stays_protected_after_its_sync(megabits: int, round_trip_ms: int, factor: float) -> None:
+    """The guest writes `factor` times as fast as the link."""
+    link = megabits * MEGABIT
+    ram = round(12 * link / MIB) * MIB
+    guest = client_of(Load(3 * ram // 4, factor * link), ram)
+    host = Host([guest], link, round_trip_ms * MS)
+    host.run(90)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
+@pytest.mark.parametrize("interval_ns", [SECOND, 2 * SECOND])
+def test_long_interval_does_not_cost_a_busy_guest_its_protection(interval_ns: int) -> None:
+    guest = Guest(Load(GIB, 4e8), 5 * GIB // 4, 512 * MIB, interval=Fixed(interval_ns), request_ns=2 * MS)
+    host = Host([guest])
+    host.run(70)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
 def test_sync_completes_soon_after_the_load_ends() -> None:
     host, guest = too_busy()
     guest.load = IDLE
@@ -140,9 +164,11 @@ def test_slow_volume_on_the_standby_does_not_freeze_the_guest(apply_rate: float)
     assert guest.longest_wait(host.now) <= LIMIT
 
 
-def test_switchover_that_would_exceed_the_limit_is_cancelled() -> None:
-    guest = client_of(Load(4 * MIB, 1e12), 48 * MIB)
-    host = slowed(guest, GIGABIT)
+@pytest.mark.parametrize("megabits_before", [1000, 20])
+def test_switchover_that_would_exceed_the_limit_is_cancelled(megabits_before: int) -> None:
+    """A request arrives when the guest stops. Earlier ones may have waited for the epochs before."""
+    guest = Guest(Load(4 * MIB, 1e12), 48 * MIB, request_ns=2 * MS)
+    host = slowed(guest, megabits_before * MEGABIT)
     host.run(1)
     guest.inbox.append((host.now, e.SwitchoverRequested()))
     while not guest.machine.guest_stopped:
