@@ -85,7 +85,7 @@ def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterato
         yield _memory(guest, host, host.capacity, colo=colo)
     if host.capacity and host.capacity.xen:
         yield _version("Xen", guest.xen_version, host.capacity.xen)
-        yield _cpu(guest, host.capacity.cpu, host.other_cpus)
+        yield check_cpu(guest, host.capacity.cpu, host.other_cpus)
     if guest.emulator is not None and host.emulator is not None:
         yield _version("QEMU", guest.emulator, host.emulator, same_series=guest.needs_same_series)
     if host.obstacle:
@@ -240,8 +240,8 @@ def _version(program: str, guests: str, hosts: str, *, same_series: bool = False
     return ok(f"peer {program}", f"{program} {hosts} on the secondary can restore a guest of {program} {guests}.")
 
 
-def _cpu(guest: DomainInfo, host: CpuPolicy, others: Sequence[CpuPolicy]) -> CheckResult:
-    """The host must have each feature and each leaf of the domain's CPU. The remedy also covers the `others`."""
+def check_cpu(guest: DomainInfo, host: CpuPolicy, others: Sequence[CpuPolicy]) -> CheckResult:
+    """Check that `host` has each feature and each leaf of the domain's CPU. The remedy also covers the `others`."""
     cpu = guest.cpu
     if not cpu.features or not host.features or len(host.leaves) != len(cpu.leaves):
         return unknown(

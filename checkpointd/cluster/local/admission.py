@@ -20,7 +20,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.primary.preflight.gather import gather_local
 from checkpointd.primary.preflight.local_checks import ends_with_restart, run_checks
-from checkpointd.secondary.guest.readiness import ReadinessCheck
+from checkpointd.secondary.guest.readiness import ReadinessCheck, check_cpu
 from checkpointd.util.check_result import CheckResult, Verdict, failed, refused
 from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.definition import Conversion
@@ -48,8 +48,10 @@ def plan(
     refusals = [each for each in run_checks(facts) if each.verdict is Verdict.REFUSED]
     remaining = [each for each in refusals if not ends_with_restart(each, facts)]
     standbys = [cpu for host, cpu in cpus.items() if host in request.standbys and cpu.vendor == info.cpu.vendor]
-    restart = remaining != refusals or bool(standbys and not any(map(info.cpu.fits, standbys)))
+    if standbys and not any(map(info.cpu.fits, standbys)):
+        refusals.append(check_cpu(info, standbys[0], [*cpus.values()]))
     try:
+        restart = remaining != refusals
         planned = hypervisor.plan_conversion(info, [*cpus.values()], restart=restart, virtio=request.virtio)
         hypervisor.require_allowed(planned.info or info)  # the next boot here is from the spec
     except CheckpointdError as error:
