@@ -24,7 +24,7 @@ POWER_CYCLE = "power-off a; power-off b; power-off c; wait 1; power-on c; power-
         (DRAIN, "guest a crash", "ac"),
         (DRAIN, "configure larger", "ac"),
         (DRAIN, "stop-guest", "ac"),
-        (DRAIN, f"cluster-shutdown; wait 4; {POWER_CYCLE}; start-guest", "ac"),
+        (DRAIN, f"cluster-shutdown; wait 4; {POWER_CYCLE}; wait 1; start-guest", "ac"),
         (DRAIN, "power-off c; undrain b; remove-host c", "ab"),
         (DRAIN, "power-off b; remove-host b", "ac"),
         (DRAIN, "drain c", "ab"),

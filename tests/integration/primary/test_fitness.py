@@ -27,5 +27,6 @@ def test_full_state_directory_is_reported_by_both_roles(pair: Pair, monkeypatch:
     until(lambda: engine.machine.fitness.ok and shows("ok", "ok"), "the first results")
     with patch("checkpointd.util.reserve.refill", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))):
         until(lambda: shows("unknown", "failed"), "the fault")
-        assert "no free space" in str(engine.machine.peer_fitness.failure)
+        # The disk can become full between the tests of two directories.
+        until(lambda: "no free space" in str(engine.machine.peer_fitness.failure), "the state directory's fault")
     until(lambda: shows("ok", "ok"), "the recovery")

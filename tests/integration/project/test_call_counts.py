@@ -29,7 +29,7 @@ EPOCH_WITH_DISK = {"engine": 805, "secondary": 635, "replica": 115}  # the last 
 EPOCH_OS_CALLS = {"engine": 2, "secondary": 0}  # each costs far more than a Python call, and may block
 EPOCH_WITH_DISK_OS_CALLS = {"engine": 2, "secondary": 1, "replica": 8}
 OTHERS = "all other threads"
-IDLE_SECOND = {"engine": 6000, "control-link": 3100, "secondary": 8200, OTHERS: 1100}
+IDLE_SECOND = {"engine": 7300, "control-link": 3100, "secondary": 8200, OTHERS: 1100}
 
 HEARTBEATS = 20  # in a second, by default
 IDLE_MESSAGES = 2 * HEARTBEATS + 6  # with their replies, and the disk scrub

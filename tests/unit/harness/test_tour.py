@@ -48,7 +48,7 @@ PROMISES = {
     "for mail": "zones",
     "Prometheus metrics": "monitoring",
     "Busy guests** slow down": "throttle virtio-throttle",
-    "check --estimate": "estimate virtio-unprotected",
+    "check web --estimate": "estimate virtio-unprotected",
     "Xen's watchdog": "guest-crash",
 }
 

@@ -118,7 +118,7 @@ class Guest:
     tools: Path
 
     def prepare(self, *arguments: str, code: int = 0) -> str:
-        environment = {"PATH": f"{self.tools}:/usr/bin:/bin", "CHECKPOINTD_GUEST_ROOT": str(self.root)}
+        environment = {"PATH": f"{self.tools}:/usr/bin:/bin", "PREPARE_VIRTIO_ROOT": str(self.root)}
         result = subprocess.run(
             ["sh", SCRIPT, *arguments], env=environment, capture_output=True, text=True, check=False
         )

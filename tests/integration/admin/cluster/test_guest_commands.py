@@ -1053,7 +1053,7 @@ def test_commands_when_frozen_or_without_etcd_change_nothing(protected: FakeClus
     protected.store.client.transaction(
         (), [put(frozen_key(WEB.uuid), codec.dumps(problems.forced("web")))], cluster_id=None
     )
-    protected.refuses("switchover web", 22, "cluster rebuild")
+    protected.refuses("switchover web", 22, "runbook forced")
     protected.store.freeze(problems.forced("web"))
     for line in CHANGES:
         protected.refuses(line, 22, "The cluster is frozen")

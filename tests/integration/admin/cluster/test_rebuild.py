@@ -220,7 +220,7 @@ def test_overrides_without_quorum_on_both_hosts_stay_frozen_until_discard(
     for each in hosts:
         each.agent.set_hosts([])  # a partition
     assert (beta.run("failover", UUID, "--force"), alpha.run("standalone", UUID, "--force")) == (0, 0)
-    assert capsys.readouterr().out.count("run `checkpointd cluster rebuild`") == 2
+    assert capsys.readouterr().out.count("unprotected until etcd is available") == 2
     server.start()
     for each in hosts:
         each.agent.set_hosts([alpha.host, beta.host])

@@ -118,6 +118,7 @@ def test_domain_state_of_missing_domid_does_not_return_next_domain(dom0: Dom0) -
 # One guest for each rule in eligibility.py: its libxl configuration, and a part of the message.
 UNSUPPORTED = (
     ('{"c_info": {"type": "pv"}}', "PV guest"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"kernel": "/usr/lib/grub-xen/grub-x86_64-xen.bin"}}', "only a PV guest"),
     ('{"c_info": {"type": "new"}}', "is unknown"),
     ('{"c_info": {"type": "pvh"}, "b_info": {"vnuma_nodes": [{}]}}', "NUMA"),
     ('{"c_info": {"type": "pvh"}, "b_info": {"nested_hvm": "True"}}', "Nested virtualization"),

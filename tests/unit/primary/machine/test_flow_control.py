@@ -217,6 +217,7 @@ def test_guest_is_not_kept_suspended_for_a_secondary_without_progress(heartbeats
     assert guest.work_ns == 10 * SECOND
     assert (e.SendInvalidate in kinds(guest.log)) == heartbeats
     host.link, host.heartbeats = GIGABIT, True
+    guest.load = HEAVY  # a burst of 1 GiB takes longer than --max-output-delay, so such a guest is not admitted
     host.protect()
 
 
