@@ -517,8 +517,14 @@ class LocalHost:
         }
 
     def reload_allow_lists(self) -> None:
-        """Apply the secondary's present storage-paths and allow-guest-settings to the agent. Raises UsageError."""
-        self._allow.lists.update(self._secondary_configuration())
+        """Apply the present storage-paths and allow-guest-settings to the agent and to the secondary, so that the agent
+        accepts no guest that the secondary would refuse. Raises UsageError.
+        """
+        if self._allow.lists.update(self._secondary_configuration()) and (entry := self._daemon(SECONDARY)):
+            try:
+                send_command(entry, requests.ReloadSecondary(), self._factor)
+            except CheckpointdError as error:
+                log.warning("The secondary has not reloaded its options. %s Run `checkpointd reload`.", error)
 
     def _secondary_configuration(self) -> SecondaryOptions:
         """Return the options with which the secondary starts. Raises UsageError."""

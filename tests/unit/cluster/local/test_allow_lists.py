@@ -176,3 +176,15 @@ def test_reload_adds_and_withdraws_a_storage_path(local: LocalHost, tmp_path: Pa
     config.write_text(before)
     local.reload_allow_lists()
     assert REFUSAL in str(check.problem(info))
+
+
+def test_secondary_follows_each_change_of_the_agents_lists(
+    local: LocalHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local, "_daemon", lambda _: "secondary")
+    monkeypatch.setattr(resource_manager, "send_command", sent := Mock())
+    local.reload_allow_lists()
+    (tmp_path / "toml").write_text('[secondary]\nstorage-paths = "/srv/new"')
+    for _ in range(2):
+        local.reload_allow_lists()
+    assert [call.args[:2] for call in sent.call_args_list] == [("secondary", requests.ReloadSecondary())]
