@@ -130,9 +130,10 @@ def verdict(fault: str, events: list[dict[str, Any]]) -> tuple[str, str]:
 
 
 def run(host: str, address: str, timeout: float) -> tuple[str, str]:
-    """Run the test, print its measurements, and return the verdict. Raises OSError or CalledProcessError."""
+    """Run the test, print its measurements, and return the verdict. Raises the errors that main() handles."""
     checkpointd(host, "status", "hwtest", "--wait", "protected", "--timeout", f"{timeout:.0f}s")
     earlier, events = history(host), []
+    read_log(address, timeout)  # a port that a firewall blocks must not appear as a fault of the guest
     with socket.create_connection((address, NUMBER_PORT), timeout) as connection:
         connection.settimeout(None)
         requests = Requests(connection)
@@ -166,8 +167,9 @@ def main(argv: list[str] | None = None) -> int:
     args = parser.parse_args(argv)
     try:
         word, reason = run(args.host, args.address, args.timeout)
-    except (OSError, subprocess.CalledProcessError) as error:
-        word, reason = "INCONCLUSIVE", f"The test needs ssh to the host, and a protected, reachable guest: {error}"
+    except (OSError, HTTPException, subprocess.CalledProcessError) as error:
+        needs = f"ssh to the host, and a protected guest that replies on TCP ports {NUMBER_PORT} and {LOG_PORT}"
+        word, reason = "INCONCLUSIVE", f"The test needs {needs}: {error}"
     print(f"{word}: {reason}")
     return EXIT_CODES[word]
 

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -111,6 +112,14 @@ def test_event_from_before_the_test_is_no_evidence(scene: Scene, missing: dict[s
 def test_unreachable_host_is_no_evidence(scene: Scene) -> None:
     scene.events = None
     assert scene.run() == client.EXIT_CODES["INCONCLUSIVE"]
+
+
+def test_blocked_port_of_the_log_ends_the_test_before_the_power_cut(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(client, "read_log", Mock(side_effect=ConnectionRefusedError))
+    assert client.main(["alpha", "127.0.0.1", "--timeout=1"]) == client.EXIT_CODES["INCONCLUSIVE"]
+    assert f"and {client.LOG_PORT}" in capsys.readouterr().out
 
 
 def test_failed_drill_fails_even_if_another_passes(scene: Scene) -> None:
