@@ -12,7 +12,7 @@ from checkpointd.cli.stdio import printable
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.errors import DOCS, CheckpointdError
 
 if TYPE_CHECKING:
     from checkpointd.util.check_result import CheckResult
@@ -28,7 +28,7 @@ OTHER_OPTIONS = (
 )
 _FORWARDED = ("uuid", "mode", "estimate", "interval", "buffer_memory", "mapping_budget", "compression")
 
-DESCRIPTION = """\
+DESCRIPTION = f"""\
 Check whether a guest can be protected, and whether a failover would work. The command inspects this host and the
 guest, and queries the secondary. It does not change the guest. It reads the same file and environment as
 `checkpointd primary`. On a Xen release that was not tested in the lab, it runs a self-test on a scratch domain.
@@ -41,7 +41,7 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
 the rate of the link. It warns if the guest writes faster than the link. That suspends the guest briefly up to 30
 times, as checkpoints would. Run it under a typical load. It also samples a guest that still needs changes, and marks
 what it cannot count. For a protected guest it prints the latency, bandwidth and slowdown that the primary measures.
-Either measurement warns if the guest's own suspend dominates the cost (docs/guide/guest-types.md).
+Either measurement warns if the guest's own suspend dominates the cost ({DOCS}/guide/guest-types.md).
 
 In a cluster, run it on any host, and omit --secondary. For a new guest, it lists the changes that `checkpointd protect
 --restart` would make, and names the type that suits it. The possible standbys check the guest as it would be

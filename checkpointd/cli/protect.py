@@ -29,7 +29,8 @@ Run this on any host. Interrupting the command does not stop the copy.
 --restart first makes the changes that `checkpointd check` lists to /etc/xen/NAME.cfg on the guest's host, and keeps the
 former file as NAME.cfg.orig. If they need it, the guest is restarted once, after both hosts have accepted them. It is
 up when it has sent a packet, or without a network has written to a disk. Otherwise it is booted as it was, and no file
-is changed. The host's agent completes that even if the command is interrupted. --dry-run runs the same checks.
+is changed. The host's agent completes that even if the command is interrupted. It waits up to 30 minutes for the
+shutdown: if the guest ignores that request, run `poweroff` in it. --dry-run runs the same checks.
 
 --mode, --interval and the tuning options override [primary] in /etc/checkpointd.toml, and stay with the guest after a
 failover or a switchover. Repeat the command to change them; an empty value, such as --interval=, removes the override.
@@ -54,7 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=parse_duration,
         default="3m",
         metavar="TIME",
-        help="the limit for its shutdown, and again for its boot (default: %(default)s)",
+        help="the limit for its boot (default: %(default)s)",
     )
     tuning = parser.add_argument_group("tuning")
     for name in PER_GUEST:

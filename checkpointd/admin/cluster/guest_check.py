@@ -55,7 +55,9 @@ class _Preview(Operations):
                 return [*results, *self._standbys(survey, survey.state.guests[uuid].spec, survey.owner(uuid))]
             owner, info, _, _, planned = self._examine(survey, uuid, None, virtio=False)
             if planned.info:  # the changes replace the advice for each single fault
-                results = [it for it in results if not (ends_with_restart(it, facts) or it.code == "autostart")]
+                files = [change.partition(": ")[0] for change in planned.changes]
+                removed = [it for it in results if it.code == "autostart" and any(f in it.message for f in files)]
+                results = [it for it in results if not (ends_with_restart(it, facts) or it in removed)]
             codes = {each.code for each in results if each.verdict is Verdict.REFUSED}
             results += (each for each in planned.refusals if each.code not in codes)
             results += _changes(info.name, planned)

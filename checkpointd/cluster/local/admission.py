@@ -55,7 +55,12 @@ def plan(
         planned = hypervisor.plan_conversion(info, [*cpus.values()], restart=restart, virtio=request.virtio)
         hypervisor.require_allowed(planned.info or info)  # the next boot here is from the spec
     except CheckpointdError as error:
-        return Conversion(None, refusals=(*refusals, failed("configuration", error)))
+        failure = failed("configuration", error)
+        if remaining != refusals:  # their hints advise a restart by hand
+            failure = replace(failure, hint="Correct this first: `protect --restart` may then make the other changes.")
+        return Conversion(None, refusals=(*refusals, failure))
+    if planned.info and not (planned.info.disks or planned.info.is_virtio):  # only the hotplug script disables them
+        remaining += (each for each in refusals if each.code == "persistent-grants")
     return replace(planned, refusals=tuple(remaining))
 
 

@@ -34,6 +34,9 @@ log = logging.getLogger(__name__)
 
 INTERFACES: Final = Path("/sys/class/net")
 POLL: Final = 0.25  # s
+# s for the shutdown of the running guest: systemd's own limit. A request cannot be withdrawn, so a guest that ends
+# after this time stays down.
+SHUTDOWN_TIMEOUT: Final = 1800.0
 GRACE: Final = 60.0  # s for the shutdown of a guest that has not come up. It may run, and only lack its network
 
 
@@ -46,11 +49,13 @@ def plan(
     if file is None:
         if restart:
             raise UsageError(
-                f"{info.name} needs changes, and no file {config_file.DIRECTORY}/*.cfg has its name. Put its xl "
-                "configuration there."
+                f"{info.name} needs changes, and no file {config_file.DIRECTORY}/*.cfg has its UUID {info.uuid}, or "
+                "its name and no uuid. Put its xl configuration there."
             )
         return Conversion(info, advice=_advice(info.name, running))
     (path, text), new = file, info
+    if path.resolve().parent == (auto := config_file.DIRECTORY / "auto").resolve():  # store() would remove the file
+        raise UsageError(f"{path} is stored in {auto}. Make it a regular file, and {auto} a separate directory.")
     settings: conversion.Settings = {} if "uuid" in conversion.values_in(text) else {"uuid": f'"{info.uuid}"'}
     edits: tuple[str, ...] = ()
     if restart:
@@ -91,8 +96,8 @@ def _require_bootable(name: str, config: Mapping[str, Any]) -> None:
     sector = _first_sector(config)
     for obstacle in conversion.virtio_obstacles(config, sector):
         raise UnsupportedGuestError(f"{name} cannot boot with virtio: {obstacle}. Omit --virtio ({GUEST_TYPES_PAGE}).")
-    if not conversion.has_boot_loader(config, sector):
-        raise UnsupportedGuestError(f"{name} has no GRUB for a BIOS. First run {conversion.PREPARE} in the guest.")
+    if not conversion.is_prepared(sector):
+        raise UnsupportedGuestError(f"{name} is not prepared for virtio. First run {conversion.PREPARE} in the guest.")
 
 
 def _advice(name: str, config: Mapping[str, Any]) -> str:
@@ -150,7 +155,7 @@ class Restart:
 
     hypervisor: Hypervisor
     old: DomainInfo  # from find()
-    timeout: float  # s for the shutdown, and again for the boot
+    timeout: float  # s for the boot
     interfaces: Callable[[int], Sequence[str]]  # the names in dom0 of a domain's vifs and emulated NICs
 
     def run(self, new: DomainInfo, file: str) -> None:
@@ -159,8 +164,8 @@ class Restart:
         way_out = f"If `xl list` does not show it, run `xl create {shlex.quote(file)}`. That file is unchanged."
         log.info("Restarting %s with a new configuration. %s", name, way_out)
         hypervisor.shut_down(self.old)
-        if not self._within(self.timeout, self._is_gone):
-            raise HypervisorError(f"{name} has not shut down within {self.timeout:g} s, and may still do so. {way_out}")
+        if not self._within(SHUTDOWN_TIMEOUT, self._is_gone):
+            raise HypervisorError(f"{name} has not shut down in {SHUTDOWN_TIMEOUT:g} s, and may still do so. {way_out}")
         try:
             self._boot(new)
         except HypervisorError as failure:

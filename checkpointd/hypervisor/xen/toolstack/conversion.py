@@ -21,7 +21,7 @@ PREPARE: Final = "checkpointd-prepare-virtio"  # the script in deploy/guest
 _STRING: Final = r"""'(?:[^'\\\n]|\\.)*'|"(?:[^"\\\n]|\\.)*\""""
 _TOKEN: Final = re.compile(rf"#.*|({_STRING})")
 _ASSIGNMENT: Final = re.compile(
-    rf"""#.*|{_STRING}|([a-z][.\w]*)[ \t]*\+?=[ \t]*({_STRING}|\w+|\[(?:{_STRING}|#.*\n|[^][#'"])*])"""
+    rf"""#.*|{_STRING}|([a-z][.\w]*)[ \t]*(\+?)=[ \t]*({_STRING}|\w+|\[(?:{_STRING}|#.*\n|[^][#'"])*])"""
 )
 _BOOT: Final = ("kernel", "ramdisk", "extra", "cmdline", "root", "bootloader", "bootloader_args")
 _NOT_VIRTIO: Final = (
@@ -36,13 +36,17 @@ _VIRTIO: Final = {
     "vnc": "0",
     "serial": '"pty"',
 }
-_BOOT_CODE: Final = 440  # bytes of a master boot record
-_BOOT_SIGNATURE: Final = b"\x55\xaa"  # its last bytes
+_BOOT_SIGNATURE: Final = b"\x55\xaa"  # the last bytes of a master boot record
+_MARK: Final = b"prepare-virtio"  # the last step of PREPARE writes it there
 
 
 def values_in(text: str) -> dict[str, str]:
-    """Return the settings of a file. The last assignment counts, as in xl."""
-    return {name: value for name, value in _ASSIGNMENT.findall(text) if name}
+    """Return the settings of a file. As in xl, the last `=` counts, and `+=` extends a string or a list."""
+    values: dict[str, str] = {}
+    for name, extends, value in _ASSIGNMENT.findall(text):
+        if name:
+            values[name] = values[name][:-1] + value[1:] if extends and name in values else value
+    return values
 
 
 def edit(text: str, settings: Settings) -> str:
@@ -70,7 +74,7 @@ def needed(text: str, config: Mapping[str, Any], *, virtio: bool) -> Settings:
         settings |= {"type": '"pvh"', "builder": None}
     if not virtio and (loader := pvh_boot_loader(config)):
         with_pygrub: Settings = {**dict.fromkeys(_BOOT), "bootloader": '"pygrub"'}
-        settings |= with_pygrub if loader == "pygrub" else {"kernel": f'"{loader}"'}
+        settings |= with_pygrub if loader == "pygrub" else {"kernel": f'"{loader}"', "firmware": None}
     if build.get("target_memkb", build["max_memkb"]) == build["max_memkb"]:
         del settings["maxmem"]
     for name, key, convert in (("disk", "disks", _disk), ("vif", "nics", _vif)):
@@ -89,6 +93,7 @@ def _disk(string: str, disk: Mapping[str, Any], *, virtio: bool) -> str:
         return string
     vdev = re.sub("^(xv|h)d", "sd", disk["vdev"]) if renames else disk["vdev"]
     access = f"rw,script={SCRIPT}" if disk.get("readwrite") else "ro"
+    access += ",untrusted" * (disk.get("trusted") == "False")
     return json.dumps(f"format=raw,vdev={vdev},access={access},target={disk['pdev_path']}", ensure_ascii=False)
 
 
@@ -118,11 +123,12 @@ def virtio_obstacles(config: Mapping[str, Any], sector: bytes) -> Iterator[str]:
         yield f"it has partitions as disks ({', '.join(sorted(names))}), so there is no place for a boot loader"
     elif not sector.endswith(_BOOT_SIGNATURE):
         yield f"{disk['vdev']} has no partition table, so there is no place for a boot loader"
-    elif hvm.get("bios") == "ovmf" and b"GRUB" not in sector[:_BOOT_CODE]:
+    elif hvm.get("bios") == "ovmf":
         yield "it boots with UEFI, for which Xen has no virtio driver"
 
 
-def has_boot_loader(config: Mapping[str, Any], sector: bytes) -> bool:
-    """Return whether a BIOS can boot the guest. Boot code alone is no evidence, because parted writes some too."""
-    uses_bios = config["c_info"]["type"] == "hvm" and not config["b_info"].get("kernel")
-    return uses_bios or b"GRUB" in sector[:_BOOT_CODE]
+def is_prepared(sector: bytes) -> bool:
+    """Return whether PREPARE has completed in the guest. `sector`: as for virtio_obstacles(). GRUB alone is no
+    evidence: a cloud image has it, but lacks xen_nopv and stable names for its devices.
+    """
+    return _MARK in sector

@@ -101,7 +101,7 @@ def test_check_lists_all_changes_and_one_restart_makes_them(cluster: Hosts) -> N
         "not counted",
     )
     assert [text for text in (*changes, *others) if text not in check] == []
-    assert (check.count("refused"), "--unsafe" in check) == (len(changes), False)
+    assert (check.count("refused"), "--unsafe" in check, "Remove that file" in check) == (len(changes), False, False)
     code, refusal = call(b, "protect web")
     assert (code, "Add --restart" in refusal) == (UnsupportedGuestError.exit_code, True)
     assert "Would restart and protect web" in b.run("protect", "web", "--restart", "--dry-run")
@@ -119,7 +119,7 @@ def test_check_lists_all_changes_and_one_restart_makes_them(cluster: Hosts) -> N
 @guest(READY)
 def test_guest_of_the_cluster_is_converted_after_unprotect(cluster: Hosts) -> None:
     a, b = cluster
-    a.volume.write_bytes(b"GRUB".ljust(510) + b"\x55\xaa" + a.volume.read_bytes()[512:])
+    a.volume.write_bytes(b"prepare-virtio".ljust(510) + b"\x55\xaa" + a.volume.read_bytes()[512:])
     a.run("protect", "web")
     assert "run `checkpointd unprotect web`" in call(b, "protect web --restart --virtio")[1]
     b.run("unprotect", "web")
@@ -129,7 +129,7 @@ def test_guest_of_the_cluster_is_converted_after_unprotect(cluster: Hosts) -> No
 
 
 @guest(PVH)
-def test_guest_is_sampled_as_it_is_and_converted_to_virtio_once_it_has_grub(cluster: Hosts) -> None:
+def test_guest_is_sampled_as_it_is_and_converted_to_virtio_once_it_is_prepared(cluster: Hosts) -> None:
     a, _ = cluster
     assert "no partition table" in call(a, "protect web --restart --virtio")[1]
     volume = os.open(a.volume, os.O_WRONLY)
@@ -137,10 +137,26 @@ def test_guest_is_sampled_as_it_is_and_converted_to_virtio_once_it_has_grub(clus
     check = call(a, "check web --estimate")[1]
     expected = ("dirty pages", "pause", "not counted The pages into which", "best type virtio", "--restart --virtio")
     assert [text for text in expected if text not in check] == []
+    os.pwrite(volume, b"GRUB", 384)  # as in a cloud image
     assert "First run checkpointd-prepare-virtio" in call(a, "protect web --restart --virtio")[1]
     assert_files_unchanged(cluster, PVH)
-    os.pwrite(volume, b"GRUB", 384)
+    os.pwrite(volume, b"prepare-virtio", 64)
     os.close(volume)
+    assert "web is protected by b" in a.run("protect", "web", "--restart", "--virtio")
+    assert (a.domid, domain_type(a)) == (2, "hvm")
+
+
+@guest(PV)
+def test_file_that_is_converted_by_hand_is_applied_with_one_restart(cluster: Hosts) -> None:
+    a, _ = cluster
+    (saved := a.directory / "var/lib/xen/save/web").parent.mkdir(exist_ok=True)
+    saved.touch()
+    a.config.write_text(text := READY.replace("'pvh'", "'hvm'").replace(f"kernel      = '{PVH_GRUB}'", ""))
+    assert "Correct this first" in call(a, "check web")[1]
+    a.config.write_text(text.replace("xenbr0", "xenbr0,model=virtio-net"))
+    autostart(a).unlink()
+    assert "save/web" in call(a, "check web")[1], "no change removes this autostart"
+    saved.unlink()
     assert "web is protected by b" in a.run("protect", "web", "--restart", "--virtio")
     assert (a.domid, domain_type(a)) == (2, "hvm")
 

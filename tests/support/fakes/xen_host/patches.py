@@ -28,7 +28,15 @@ from checkpointd.hypervisor.xen.core import lib, versions
 from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.hypervisor.xen.drill import copy
 from checkpointd.hypervisor.xen.recovery import supervisor
-from checkpointd.hypervisor.xen.toolstack import config_file, last_domain, lifecycle, recreate, requirements, xl
+from checkpointd.hypervisor.xen.toolstack import (
+    autostart,
+    config_file,
+    last_domain,
+    lifecycle,
+    recreate,
+    requirements,
+    xl,
+)
 from checkpointd.native import bpf_redirect
 from checkpointd.primary.preflight import guest_sample, link_sample
 from checkpointd.util import fs, proc
@@ -105,6 +113,7 @@ def _xen(root: Path) -> None:
         _replace(module, EMULATORS=LOCAL.encode())
     _replace(preflight, missing_modules=partial(preflight.missing_modules, root))
     _replace(config_file, DIRECTORY=root / "etc/xen")
+    autostart.starts_at_boot.__defaults__ = (root / "etc/xen/auto",), root / "var/lib/xen/save"
     _replace(restart, INTERFACES=root / "interfaces")
     _replace(
         requirements,

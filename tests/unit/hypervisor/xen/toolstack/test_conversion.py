@@ -25,7 +25,6 @@ name        = 'web # type = "pv"'
 vif         = [ '' ]
 """
 GRUB = b"GRUB".rjust(400).ljust(510) + b"\x55\xaa"
-NO_GRUB = bytes(510) + b"\x55\xaa"
 
 
 def disk(vdev: str, path: str = "/dev/vg/web", **changes: object) -> dict[str, object]:
@@ -109,7 +108,7 @@ def test_shim_keeps_the_grub_for_pv() -> None:
         (config("pvh"), b"", "network"),
         (config("pvh", disk("xvda"), cmdline="root=/dev/nfs nfsroot=192.0.2.9:/web"), GRUB, "network"),
         (config("hvm", disk("xvda"), **{"type.hvm": {"boot": "nc"}}), GRUB, "network"),
-        (config("hvm", disk("xvda"), **{"type.hvm": {"bios": "ovmf"}}), NO_GRUB, "UEFI"),
+        (config("hvm", disk("xvda"), **{"type.hvm": {"bios": "ovmf"}}), GRUB, "UEFI"),
     ],
 )
 def test_guest_that_cannot_boot_with_virtio_is_detected(parsed: dict[str, Any], sector: bytes, obstacle: str) -> None:
@@ -117,7 +116,17 @@ def test_guest_that_cannot_boot_with_virtio_is_detected(parsed: dict[str, Any], 
     assert obstacle in found
 
 
-def test_only_a_guest_that_already_uses_a_bios_needs_no_grub() -> None:
-    guests = config("hvm"), config("hvm", kernel="/srv/xen/vmlinuz"), config("pvh")
-    assert [conversion.has_boot_loader(each, NO_GRUB) for each in guests] == [True, False, False]
-    assert all(conversion.has_boot_loader(each, GRUB) for each in guests)
+def test_devices_that_are_added_to_a_list_are_all_kept() -> None:
+    text = "disk = ['x']\ndisk = ['a' # first\n]\ndisk += ['b']\nvif = ['bridge=a']\nvif += ['bridge=b']"
+    parsed = config("pvh", disk("xvda", "/a"), disk("xvdb", "/b", trusted="False"))
+    parsed["nics"].append({"devid": 1, "mac": "00:16:3e:00:00:03"})
+    assert conversion.values_in(converted(text, parsed)) == {
+        "disk": '[ "format=raw,vdev=xvda,access=rw,script=block-checkpointd,target=/a", '
+        '"format=raw,vdev=xvdb,access=rw,script=block-checkpointd,untrusted,target=/b" ]',
+        "vif": f"[ 'bridge=a,mac={MAC}', 'bridge=b,mac=00:16:3e:00:00:03' ]",
+    }
+
+
+def test_grub_for_pvh_replaces_firmware_because_xl_rejects_both() -> None:
+    text = converted("firmware = 'pvgrub64'", config("pv", kernel="/usr/lib/xen-4.17/boot/pvgrub64.bin"))
+    assert conversion.values_in(text).keys() == {"type", "kernel"}
