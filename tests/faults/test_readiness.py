@@ -65,7 +65,7 @@ def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, pyt
                 namespace.rename(tempfile.mkdtemp(dir=pair.directory))
             namespace.touch()
 
-    check_readiness_follows(secondary, f"Cannot create {namespace}", replace_with_file, namespace.unlink)
+    check_readiness_follows(secondary, f"{namespace} cannot be written", replace_with_file, namespace.unlink)
     guest.kill()
     secondary.expire(guest, "active")
 

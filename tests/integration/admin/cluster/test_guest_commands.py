@@ -993,12 +993,15 @@ def test_drain_for_shutdown_outlasts_an_outage_of_etcd(protected: FakeCluster, m
     assert protected.run("drain --shutdown") == (0, "web -> beta.\ngamma is empty.\n")
 
 
+SITE_WAIT = max(maintenance.SITE_LIMIT, procedure.PATIENCE / 2)  # s; the fake's clock advances in such steps
+
+
 @pytest.mark.parametrize(
     ("obstacle", "moving", "shuts_down"),  # `moving`: s until the agent is to shut the guests down
     [
         ("shutdowns", 0, True),
-        ("no quorum", 0, True),
-        ("refusal", maintenance.MOVE_LIMIT, True),
+        ("no quorum", SITE_WAIT, True),
+        ("refusal", SITE_WAIT + maintenance.MOVE_LIMIT, True),
         ("shutdowns", 0, False),
     ],
 )
