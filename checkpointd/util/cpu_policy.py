@@ -37,6 +37,16 @@ _HARMLESS: Final = {
     (0x80000021, 0, "a"): 1 << 5 | 0b11 << 10 | 1 << 19,  # VERW_CLEAR: like MD_CLEAR; the others are like ERMS
 }
 _HARMLESS_CAPS: Final = 1 << 2 | 1 << 19 | 1 << 17 | 1 << 28  # RSBA, RRSBA: flaws; FB_CLEAR, RFDS_CLEAR: like MD_CLEAR
+# Bits that only report that the CPU does not have a flaw. They follow from its model, but an update of the microcode or
+# of Xen adds them: SSB_NO and BTC_NO; MCDT_NO; SRSO_NO and SRSO_US_NO; TSA_SQ_NO and TSA_L1_NO.
+_IMMUNITIES: Final = {
+    (0x80000008, 0, "b"): 1 << 26 | 1 << 29,
+    (0x7, 2, "d"): 1 << 5,
+    (0x80000021, 0, "a"): 0b11 << 29,
+    (0x80000021, 0, "c"): 0b11 << 1,
+}
+# The same in MSR_ARCH_CAPABILITIES, from RDCL_NO to ITS_NO. TAA_NO is omitted, because it depends on the use of TSX.
+_IMMUNITY_CAPS: Final = sum(1 << bit for bit in (0, 4, 5, 6, 13, 14, 15, 20, 24, 26, 27, 62))
 _CAPS_WORD, _CAPS_BIT = (0x7, 0, "d"), 1 << 29  # ARCH_CAPS: the CPU has MSR_ARCH_CAPABILITIES
 _ANY: Final = "x" * 32  # a mask that changes no bit
 
@@ -50,9 +60,10 @@ class CpuPolicy:
     native: tuple[int, ...] = ()  # of a host: the `leaves` of a new domain, which Xen 4.19 and later allow to exceed
     vendor: int = 0  # ebx of leaf 0
     arch_caps: int = 0  # MSR_ARCH_CAPABILITIES: mostly the flaws that the CPU does not have
+    model: int = 0  # eax of leaf 1: the family, the model and the stepping
 
     def __str__(self) -> str:
-        groups = self.features, self.leaves, self.native, (self.vendor, self.arch_caps)
+        groups = self.features, self.leaves, self.native, (self.vendor, self.arch_caps, self.model)
         return "/".join(":".join(f"{word:x}" for word in group) for group in groups)
 
     @classmethod
@@ -60,8 +71,8 @@ class CpuPolicy:
         """Return the policy for a result of str(), or an empty one for any other text."""
         with suppress(ValueError):
             groups = (tuple(int(word, 16) for word in re.findall("[0-9a-f]{1,16}", each)) for each in text.split("/"))
-            features, leaves, native, (vendor, arch_caps) = groups
-            return cls(features, leaves, native, vendor, arch_caps)
+            features, leaves, native, (vendor, arch_caps, model) = groups
+            return cls(features, leaves, native, vendor, arch_caps, model)
         return cls()
 
     def fits(self, host: CpuPolicy) -> bool:
@@ -71,10 +82,14 @@ class CpuPolicy:
     def missing_on(self, host: CpuPolicy) -> dict[Register, int]:
         """Return the bits of each register that this CPU has, and that are not safe to use on `host`."""
         pairs = dict(zip(WORDS, zip_longest(self.features, host.features, fillvalue=0), strict=False))
-        if self.arch_caps & ~host.arch_caps & ~_HARMLESS_CAPS:  # a list of masks can only hide the entire MSR
+        shared, shared_caps = (_IMMUNITIES, _IMMUNITY_CAPS) if self.model == host.model != 0 else ({}, 0)
+        if self.arch_caps & ~(host.arch_caps | _HARMLESS_CAPS | shared_caps):  # masks can only hide the entire MSR
             ours, theirs = pairs.get(_CAPS_WORD, (0, 0))
             pairs[_CAPS_WORD] = ours, theirs & ~_CAPS_BIT
-        missing = {word: ours & ~theirs & ~_HARMLESS.get(word, 0) for word, (ours, theirs) in pairs.items()}
+        missing = {
+            word: ours & ~(theirs | _HARMLESS.get(word, 0) | shared.get(word, 0))
+            for word, (ours, theirs) in pairs.items()
+        }
         return {word: bits for word, bits in missing.items() if bits}
 
 

@@ -94,7 +94,7 @@ def test_setting_keeps_the_guests_masks_that_every_host_can_apply() -> None:
 
 def test_difference_or_mask_in_arch_capabilities_hides_that_msr() -> None:
     hidden = [{"leaf": 7, "subleaf": 0, "edx": "xx0" + "x" * 29}]
-    immune, affected = policy(OLDER, 1 << 26), policy(OLDER)
+    immune, affected = replace(policy(OLDER, 1 << 26), model=0x806F8), policy(OLDER)
     assert (immune.missing_on(affected), affected.missing_on(immune)) == ({(7, 0, "d"): ARCH_CAPS}, {})
     assert masks_in(cpuid_setting(immune, [affected], "")) == hidden
     assert masks_in(cpuid_setting(affected, [affected], config_with([], [{"index": 0x10A}]))) == hidden
@@ -113,6 +113,24 @@ def test_bits_that_are_safe_on_any_host_are_not_missing(
     place: tuple[int, int], registers: tuple[int, ...], arch_caps: int
 ) -> None:
     assert not policy({**OLDER, place: registers}, arch_caps).missing_on(policy(OLDER))
+
+
+@pytest.mark.parametrize(
+    ("leaves", "arch_caps", "is_immunity"),
+    [
+        pytest.param({}, 1 << 62, True, id="ITS_NO, which Xen adds"),
+        pytest.param({}, 1 << 26 | 1 << 27, True, id="GDS_NO and RFDS_NO"),
+        pytest.param({(0x80000021, NONE): (0, 0, 0b110, 0)}, 0, True, id="TSA_SQ_NO and TSA_L1_NO"),
+        pytest.param({}, 1 << 8, False, id="TAA_NO, which depends on TSX"),
+        pytest.param({(0x80000021, NONE): (1 << 27, 0, 0, 0)}, 0, False, id="SBPB, which the guest writes to an MSR"),
+    ],
+)
+def test_immunity_that_an_update_reports_is_missing_only_on_another_model(
+    leaves: Leaves, arch_caps: int, is_immunity: bool
+) -> None:
+    updated = policy({**OLDER, **leaves}, arch_caps)
+    assert updated.fits(policy(OLDER)) == is_immunity
+    assert not updated.fits(replace(policy(OLDER), model=0x306E7))
 
 
 def test_policy_survives_its_text_form_and_other_text_is_unknown() -> None:
