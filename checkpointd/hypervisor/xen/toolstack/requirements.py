@@ -271,6 +271,7 @@ def _script(script: str, root: Path | None) -> Iterator[Requirement]:
     """Yield a hotplug script and, with `root`, its interpreter, the libraries that it sources and their programs."""
     path = os.path.join((XenPaths() if root is None else installed(root)).scripts, script)
     yield Requirement(f"executable hotplug script {path}", lambda root: _is_executable(_below(root, path)))
+    yield _directory("/var/log/xen")  # the probe of START_DIRECTORIES skips it if it was deleted
     files = [path]
     for file in files if root is not None else ():  # `files` grows while it is read
         text = _read(_below(root or Path("/"), file))

@@ -47,6 +47,7 @@ def test_inaccessible_file_is_missing(tmp_path: Path) -> None:
     assert missing_on({"disks": [{"pdev_path": path} for path in paths]}, tmp_path) == [
         paths[0],
         "executable hotplug script /etc/xen/scripts/block",
+        "writable directory /var/log/xen",
         *paths[1:],
     ]
 

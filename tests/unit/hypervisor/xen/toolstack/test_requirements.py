@@ -81,6 +81,7 @@ def test_complete_host_has_nothing_missing_or_unknown(host: Path, name: str) -> 
         ("hvm", "usr/libexec", QEMU),
         ("hvm", "usr/share/seabios", "the firmware seabios"),
         ("hvm", "var/log", "writable directory /var/log/xen"),
+        ("pvh", "var/log", "writable directory /var/log/xen"),
     ],
 )
 def test_host_without_one_requirement_names_it(host: Path, name: str, removed: str, expected: str) -> None:
