@@ -38,7 +38,7 @@ def read_valid(file: Path | None = None, guests: Mapping[str, Mapping[str, str]]
         given = [options.OptionValue("", key.replace("-", "_"), value) for key, value in flags.items()]
         given = [each for each in given if each.field in options.rows(PrimaryOptions)]  # not those of a later release
         parsed = options.parse(PrimaryOptions, file, text, given, options.OptionErrors())
-        for _, why in replace(parsed, guest=name).contradictions():
+        for _, why in replace(parsed, uuid=name).contradictions():  # the agent selects the guest with --uuid
             errors.add(f"with the options of {name}", why)
     errors.raise_if_any()
     return text

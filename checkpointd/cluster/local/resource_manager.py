@@ -680,7 +680,8 @@ class LocalHost:
     # ------------------------------------------------------------ engines
 
     def _engine_options(self) -> dict[str, str]:
-        return {**self._common, "on-peer-loss": "block"}
+        """These override the configuration file. In a cluster, no primary would start with an unsafe one."""
+        return {**self._common, "on-peer-loss": "block", "unsafe-disk": "no", "unsafe-output": "no"}
 
     def _start_engine(self, uuid: str, spec: GuestSpec) -> None:
         """Start the primary, and wait for its control socket, so that a failure is reported with its message."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from argparse import Namespace
 from collections.abc import Iterator
 from dataclasses import replace
@@ -11,6 +12,7 @@ import pytest
 
 from checkpointd.admin.status import Health, LocalFacts, status_of
 from checkpointd.cluster.local.resource_manager import LocalHost
+from checkpointd.cluster.local.services import variables
 from checkpointd.daemon import host_config, paths
 from checkpointd.daemon.config import PrimaryOptions
 from tests.unit.cluster.agent.test_evidence import SPEC, UUID, B, Owner
@@ -50,7 +52,11 @@ def ack_timeout() -> float:
 
 @pytest.mark.parametrize(
     ("text", "fault"),
-    [('[secondary]\nsync-rate = "50MB/s"', "50MB/s"), ('[primary]\nack-timeout = "2s"', "with the options of web")],
+    [
+        ('[secondary]\nsync-rate = "50MB/s"', "50MB/s"),
+        ('[primary]\nack-timeout = "2s"', "with the options of web"),
+        ('[primary]\nguest = "web"', "specify the guest only once"),
+    ],
 )
 def test_invalid_file_is_reported_and_never_kept(owner: Owner, tmp_path: Path, text: str, fault: str) -> None:
     assert check(owner, VALID) == ""
@@ -59,6 +65,13 @@ def test_invalid_file_is_reported_and_never_kept(owner: Owner, tmp_path: Path, t
         assert (warning.startswith(f"On a: {tmp_path}"), fault in warning, ack_timeout()) == (True, True, 7)
     LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=replace(B, address="127.0.0.1"))  # a restart of the agent
     assert check(owner, VALID) == ""
+
+
+def test_file_cannot_give_a_primary_the_options_that_a_cluster_refuses(owner: Owner, tmp_path: Path) -> None:
+    assert check(owner, f"{VALID}\nunsafe-disk = true\nunsafe-output = true") == ""
+    host = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=replace(B, address="127.0.0.1"))
+    environment = os.environ | variables(host._engine_options())
+    assert not host_config.load(PrimaryOptions, Namespace(uuid=UUID), environment).unsafe
 
 
 @pytest.mark.parametrize(("reads", "expected"), [(1, 7), (2, 10)])
