@@ -114,7 +114,8 @@ class FenceAgent:
     def require_address(self) -> None:
         """Check that the device is not given by a host name. The name server may run on the host that is fenced."""
         for option in self._options:
-            if option.name in ("ip", "ipaddr") and not normalized_address(option.value.strip('"[]')):
+            host = option.value.strip('"[]')
+            if option.name in ("ip", "ipaddr") and host != "localhost" and not normalized_address(host):
                 raise self._misconfigured(f"line {option.line} needs a name server", "Use the device's IP address.")
 
     def power_off(self, deadline: Deadline) -> None:

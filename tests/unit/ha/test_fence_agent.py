@@ -131,7 +131,9 @@ def test_storage_fence_agent_is_refused(tmp_path: Path) -> None:
     assert "not an agent for a power switch" in storage.fence(TIMEOUT).detail
 
 
-@pytest.mark.parametrize(("address", "is_refused"), [("bmc.example", True), ("192.0.2.9", False), ("fd77::9", False)])
+@pytest.mark.parametrize(
+    ("address", "is_refused"), [("bmc.example", True), ("192.0.2.9", False), ("fd77::9", False), ("localhost", False)]
+)
 def test_check_refuses_a_device_with_a_host_name(tmp_path: Path, address: str, is_refused: bool) -> None:
     metadata = f'<parameter name="ip" />{POWER_ACTIONS}'
     problem = fence(tmp_path, "exit 0", f"ip={address}\n", metadata).check()
