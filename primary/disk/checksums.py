@@ -21,8 +21,8 @@ from checkpointd.wire.messages import HolesReply, HolesRequest, RegionsReply, Re
 
 log = logging.getLogger(__name__)
 
-# s; a request is repeated after this time, because a broken connection loses it. The secondary reads up to 64 MiB per
-# request, and may serve other guests first.
+# s; a request is repeated after this time, because a broken connection loses it. The reply to the earlier one is then
+# discarded, so the secondary has to read the regions of one request in less.
 REQUEST_TIMEOUT: Final = 20.0
 CLOSE_TIMEOUT: Final = 1.0  # s; longer than a read from a healthy disk
 

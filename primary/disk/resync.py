@@ -33,7 +33,8 @@ from checkpointd.wire.resync_state import Span
 
 log = logging.getLogger(__name__)
 
-BATCH: Final = 16  # regions per comparison; about 100 ms on a slow disk
+BATCH: Final = 16  # differing regions that are copied together; about 100 ms on a slow disk
+REQUEST_REGIONS: Final = 4  # per comparison; a volume of 200 KiB/s reads them within checksums.REQUEST_TIMEOUT
 AHEAD: Final = 4 * BATCH  # the most regions that are being compared or waiting to be copied
 REQUESTS_MAX: Final = 8  # in progress; scattered regions need one each, and the control socket's queue is short
 # Regions whose comparison starts between two parts. All parts in flight then stay below frames.DIGESTS_KEPT.
@@ -180,7 +181,7 @@ class DiskResync:
         slots = min(ahead - in_progress, PART_REGIONS - self._started)
         for disk, unknown in enumerate(self._unknown):
             while slots > 0 and unknown.count and len(self._comparing) < REQUESTS_MAX:
-                run = unknown.window(unknown.first, min(slots, BATCH)).partition(b"\0")[0]
+                run = unknown.window(unknown.first, min(slots, REQUEST_REGIONS)).partition(b"\0")[0]
                 batch = RegionSet(disk, unknown.first, run)
                 unknown.remove(batch)
                 self._comparing.add(batch)

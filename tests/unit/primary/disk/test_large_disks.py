@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -104,6 +105,27 @@ def test_comparison_of_scattered_regions_limits_its_requests_and_unverified_dige
     assert len(pair.comparison.asked) == REQUESTS_MAX
     pair.step()
     assert pair.guest.read.call_count == REQUESTS_MAX + PART_REGIONS
+
+
+@pytest.mark.parametrize("rate", [300e3, 750e3])
+def test_comparison_with_a_slow_volume_discards_no_reply(make: MakePair, rate: float) -> None:
+    """The secondary reads `rate` bytes/s."""
+    pair = make(SMALL)
+    pair.guest.data_regions = lambda _, __, count: b"\1" * count
+    pair.connect()
+    pair.comparison._clock = clock = Mock(return_value=0)
+    pair.comparison.cancel()
+    pair.capture.start_resync()
+    read = 0
+    while pair.capture.to_copy:
+        for request in pair.comparison.asked[:1]:
+            read += (count := getattr(request, "count", 0))
+            clock.return_value += round(count * REGION_BYTES / rate * 1e9)
+            pair.comparison.tick()
+            pair.answer()
+        pair.comparison.read_some()
+        pair.send()
+        assert read <= SMALL
 
 
 def test_first_sync_counts_and_reads_only_regions_with_data_on_either_host(make: MakePair) -> None:
