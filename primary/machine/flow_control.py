@@ -133,7 +133,7 @@ class FlowControl:
 
     def waited(self, reply_ns: int, now: int) -> int:
         """Return how long a client may have waited, whose reply has been buffered for `reply_ns`. That includes the
-        suspensions which have delayed the reply.
+        suspensions which have delayed the reply, and the time that a slow guest takes to freeze and thaw its tasks.
         """
         since, run_ns, slack_ns = now - reply_ns, REQUEST_NS, LATE_REPLY_NS if reply_ns else 0
         current = [] if self._suspended_ns is None else [(self._suspended_ns, now)]
@@ -143,7 +143,8 @@ class FlowControl:
                 if run_ns < 0:
                     break
                 since = start
-        return now - since
+        frozen_ns = max(2 * min(self._suspend_times, default=0) - LATE_REPLY_NS, 0) if reply_ns else 0
+        return now - since + frozen_ns
 
     def is_in_control(self, now: int) -> bool:
         """Return whether the epoch is certain to complete as long as the secondary makes progress."""

@@ -54,6 +54,15 @@ def test_no_client_waits_beyond_the_limit(megabits: int, working_set: int, rate:
     assert guest.longest_wait(host.now) <= LIMIT
 
 
+@pytest.mark.parametrize("megabits", [1, 20])
+@pytest.mark.parametrize("suspend_ms", [400, 900])
+def test_limit_includes_the_time_that_a_guest_takes_to_suspend(megabits: int, suspend_ms: int) -> None:
+    guest = Guest(Load(64 * MIB, 4e9), 96 * MIB, suspend_ns=suspend_ms * MS, request_ns=2 * MS, think_ns=200 * MS)
+    host = slowed(guest, megabits * MEGABIT)
+    host.run(60)
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
 def check_random_site(seed: int) -> None:
     """Loads, the link and the secondary's speed change at random. Finally the guests are idle, and have to fit."""
     rng = random.Random(seed)
