@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.procedure import Procedure
+from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import DomainState
 from checkpointd.cluster.zones import shared_zone_problem
@@ -33,6 +34,7 @@ from checkpointd.util.errors import (
     NoSuchDomainError,
     OwnershipError,
     ProtectionLostError,
+    RefusedError,
     RestartPendingError,
     StateError,
     UnsupportedGuestError,
@@ -89,7 +91,15 @@ class Operations(Procedure):
                 )
             self._reconfigure(survey, uuid, wanted, options(spec.options))
         else:
-            uuid = self._add(survey, guest, wanted, options({}), restart)
+            try:
+                uuid = self._add(survey, guest, wanted, options({}), restart)
+            except (ClusterError, OwnershipError, RefusedError) as error:
+                may_have_written = self._specs or isinstance(error, EtcdError)
+                if may_have_written or not self._client.survey().find(guest):
+                    raise
+                # Another command has added the guest meanwhile, as when a playbook runs on all hosts at once.
+                self.protect(guest, standby=standby, options=options, wait=wait, restart=restart)
+                return
         should_run = known is None or known.state is not GuestState.STOPPED
         if wait and should_run and (problem := self._await_protection(uuid)):
             raise ProtectionLostError(problem)
@@ -184,6 +194,8 @@ class Operations(Procedure):
         if wanted and wanted.id == guest.record.owner:  # as when a playbook repeats its command after a failover
             self._output.line(f"{spec.name} is on {wanted.name} itself, so --standby is ignored.")
             wanted = None
+        if wanted and wanted.id == spec.preferred_standby and (wanted.drain or wanted.id not in survey.reports):
+            wanted = None  # the agents replace it, and may not have done so yet
         if spec.options != guest.spec.options:
             self._require_mode(spec, survey.owner(uuid))
             if survey.guest(uuid).primary:
@@ -201,7 +213,8 @@ class Operations(Procedure):
         self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
         if admits:
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted)
-            spec = replace(spec, preferred_standby=chosen.id, next_standby=None)
+        if admits and wanted:
+            spec = replace(spec, preferred_standby=wanted.id, next_standby=None)
         self._update(survey, uuid, spec, chosen)
         if wanted and guest.record.standby not in (None, wanted.id):
             self._output.line(f"{wanted.name} is preferred from the next choice of a standby. The present one stays.")

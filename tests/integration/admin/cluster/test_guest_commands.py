@@ -468,6 +468,35 @@ def test_protect_again_succeeds_after_its_standby_was_replaced(protected: FakeCl
     assert (code, "protected by gamma" in output, protected.web) == (0, True, before), output
 
 
+@pytest.mark.parametrize("option", ["", "--standby beta"])
+def test_protect_again_changes_nothing_while_its_standby_is_being_replaced(protected: FakeCluster, option: str) -> None:
+    protected.beta.server.close()
+    protected.store.update_host(protected.beta.host, replace(protected.beta.host, drain=Drain.OPERATOR))
+    before = protected.web
+    protected.store.compare_and_swap(
+        WEB.uuid, before.record, before.record.next(before.record.owner, None, Cause.STANDBY)
+    )
+    code, output = protected.run(f"protect web {option}")
+    assert (code, "protected by gamma" in output, protected.web.spec) == (0, True, before.spec), output
+
+
+@pytest.mark.parametrize("step", ["_last_pair_term", "_admit", "_commit"])
+def test_protect_succeeds_if_another_command_adds_the_guest_meanwhile(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    original = getattr(guest_commands.Operations, step)
+
+    def after_the_other(*arguments: object) -> object:
+        monkeypatch.setattr(guest_commands.Operations, step, original)
+        assert cluster.run("protect web --standby beta")[0] == 0
+        cluster.beta.refusal = NO_SPACE  # its replica has taken that
+        return original(*arguments)
+
+    monkeypatch.setattr(guest_commands.Operations, step, after_the_other)
+    code, output = cluster.run("protect web --standby beta --json")
+    assert (code, '"changed": false' in output, "protected by beta" in output) == (0, True, True), output
+
+
 def test_protect_with_options_that_the_primary_refuses_changes_nothing(protected: FakeCluster) -> None:
     protected.refuses("protect web --interval 50ms --heartbeat 300ms", 2, "too long for the secondary")
 
