@@ -88,6 +88,7 @@ class FlowControl:
         self._suspended_ns: int | None = None  # when it began; None: the guest runs
         self._run_ns: int | None = None  # once it has its checkpoint: the run time that has filled the window
         self._precopy_budget = 0  # pages; beyond this, something other than the suspended guest is dirtying them
+        self._began_oversized = False  # although pre-copy had converged before
         self._suspensions: deque[tuple[int, int]] = deque()  # the start and the end of recent ones
         # For the status:
         self._cause = ThrottleCause.MEMORY
@@ -235,8 +236,9 @@ class FlowControl:
     def runs_before_checkpoint(self, now: int) -> bool:
         """Return whether to end a long suspension that waits for the last parts of a sync. The next checkpoint starts
         to buffer the output, so a client would otherwise wait for those three parts, and then for two epochs.
+        If the last run has made pre-copy necessary again, so would the next, and the sync would never end.
         """
-        is_due = self._ceiling is None and self._run_ns is None
+        is_due = self._ceiling is None and self._run_ns is None and not self._began_oversized
         return is_due and now - (self._suspended_ns or now) > MAX_DELAY_SHARE * self.window.limit_ns
 
     # ------------------------------------------------------------ the backlog
@@ -368,6 +370,7 @@ class FlowControl:
     def suspended(self, suspend_ns: int, now: int) -> None:
         """Record that the guest is throttled, and has taken `suspend_ns` to suspend."""
         self._suspended_ns, self.sample_at = now, NEVER
+        self._began_oversized = self._ceiling is None and self.is_oversized
         self._precopy_budget = 2 * self._memory // PAGE_SIZE + self._policy.arena_pages
         self._suspend_times.append(suspend_ns)
         self.captured(now)
