@@ -52,7 +52,7 @@ def test_random_permanent_faults_leave_the_guest_down_only_with_an_excuse(mode: 
         ("cluster", bugs.retry_a_failing_boot_forever, "liveness", 30),
         ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 17),
         ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 72),
-        ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 287),
+        ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 3),
         ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 0),
         ("cluster", bugs.remove_the_standby_when_the_engine_dies, "liveness", 26),
     ],

@@ -216,7 +216,7 @@ class LivenessOracle:
             return Excuse.PENDING_TAKEOVER
         if host.domain is None and other.promotable_replica() is not None:
             return Excuse.PENDING_TAKEOVER
-        if had_memory or self._has_memory(host) or host in self._dropped:
+        if had_memory or self._has_memory(host) or host in self._dropped or (replies and host in self._standbys):
             return None
         is_owner = host.record.is_owner and host.record.term >= other.record.term
         if is_owner and (replies or not host.record.replicated):
