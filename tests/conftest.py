@@ -6,6 +6,7 @@ import gc
 import os
 import shutil
 import signal
+import sys
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -79,8 +80,10 @@ def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _expiring_timeouts(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Apply the marker `expiring`, before other fixtures start processes."""
+    """Apply the marker `expiring`, before other fixtures start processes. Restore the timeouts after their end."""
     with ExitStack() as stack:
+        if clock := sys.modules.get("tests.support.harness.clock"):  # not imported in the lab's dom0
+            stack.enter_context(clock.restored_timeouts())
         for marker in request.node.iter_markers("expiring"):
             stack.enter_context(timeouts.expiring(*marker.args, **marker.kwargs))
         yield

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Self
 from unittest.mock import patch
@@ -169,6 +170,18 @@ def long_timeouts() -> Iterator[None]:
         for name, value in FIXED_TIMEOUTS.items():
             stack.enter_context(patch(name, value))
         yield
+
+
+@contextmanager
+def restored_timeouts() -> Iterator[None]:
+    """Restore FIXED_TIMEOUTS after the block. A `monkeypatch` that outlives long_timeouts() would leave a long value to
+    the following tests.
+    """
+    names = (name.rpartition(".") for name in FIXED_TIMEOUTS)
+    saved = [(module := import_module(path), name, getattr(module, name)) for path, _, name in names]
+    yield
+    for module, name, value in saved:
+        setattr(module, name, value)
 
 
 def environment(directory: Path) -> dict[str, str]:
