@@ -124,6 +124,7 @@ class PrimaryMachine:
         self._had_session = False  # a secondary has accepted a session of this engine
         self._has_resumed = False  # the session was resumed, and no epoch has been acked since
         self._sync_acked_ns = 0  # the last ack of an unbuffered sync; the timeout is short again soon afterwards
+        self._last_stall_ns = 0  # from the delivery of the last acked part until its ack
         self._ungated = ungated
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
@@ -240,9 +241,13 @@ class PrimaryMachine:
 
     @property
     def peer_timeout_ns(self) -> int:
-        """The time without a message after which the secondary is lost."""
-        factor = 1 if self.acked_epoch is not None or self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
-        return factor * self.policy.peer_timeout_ns
+        """The time without a message after which the secondary is lost. One whose replies have been late gets longer,
+        until a client's wait requires an invalidation.
+        """
+        if self.acked_epoch is None and not self.output.buffering:
+            return FULL_SYNC_TIMEOUT_FACTOR * self.policy.peer_timeout_ns
+        delay_ns = 0 if self._invalidation else self._last_tick[0].delay_ns
+        return self.policy.peer_timeout_ns + (delay_ns and reply_ns(self.policy, delay_ns))
 
     @property
     def sync_delay_ns(self) -> int:
@@ -479,7 +484,8 @@ class PrimaryMachine:
         age_ns, timeout_ns = self._now - last_contact_ns, self.policy.peer_timeout_ns
         if age_ns > timeout_ns:
             self._next.stall.suspend(self._now)
-            if not self._has_resumed:  # a secondary that keeps returning must not block the output for ever
+            is_lost = not self.peer_up or age_ns > self.peer_timeout_ns
+            if is_lost and not self._has_resumed:  # a secondary that keeps returning must not block the output for ever
                 self._delay_limit.postpone(self._now)
         elif self.peer_up:
             self._next.stall.resume(self._now)
@@ -725,6 +731,7 @@ class PrimaryMachine:
 
     def _complete_part(self, head: InFlightPart) -> None:
         """Free the arena of an acked part. The final part of an epoch also releases that epoch's output."""
+        self._last_stall_ns = self._now - self.flow.progress_ns
         self._peer_progressed()
         self.flow.window.completed(head.delivered_ns or self._now, self._now, in_sync=self.sync_may_wait)
         if not head.final:
@@ -794,13 +801,19 @@ class PrimaryMachine:
         """Return how long a client may have waited, whose reply has been buffered for `reply_ns`."""
         return self.flow.waited(self._switchover.waited(reply_ns, self._now), self._now)
 
+    @property
+    def _stall_ns(self) -> int:
+        """For how long the parts in flight have made no progress."""
+        return self._now - self.flow.progress_ns if self._in_flight.head else 0
+
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one before a client has waited for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
         if self._switchover.ends_capture:  # it has its own limit, and a yield needs the replica
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         elif waiting_ns:
-            waiting_ns = self._waited(waiting_ns) + reply_ns(self._last_tick[0].delay_ns, limit_ns)
+            stall_ns = max(self._last_stall_ns, self._stall_ns) if self._arbiter.standby_stores_invalidation else 0
+            waiting_ns = self._waited(waiting_ns) + reply_ns(self.policy, self._last_tick[0].delay_ns, stall_ns)
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
             waiting_ns += limit_ns  # the client would wait that long in vain
         if self._invalidation is not None:

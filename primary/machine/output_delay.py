@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from checkpointd.primary.machine import problems
-from checkpointd.primary.machine.policy import MIN_INTERVALS
+from checkpointd.primary.machine.policy import MIN_INTERVALS, PrimaryPolicy
 from checkpointd.util.problem import Problem
 
 RECONNECT_GRACE_NS = 1_000_000_000  # time for a reconnected secondary to send its outstanding acks
@@ -12,12 +12,16 @@ BACKOFF_RESET_NS = 60_000_000_000  # the backoff is reset once the guest has bee
 BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubles with each further time
 MAX_BACKOFF_NS = 960_000_000_000
 REPLY_DELAYS = 4  # of heartbeats, for the reply to INVALIDATE; a starved secondary has taken that long
-MAX_REPLY_FRACTION = 0.6  # of the limit; by default enough for a peer timeout, and for the agent to end the term
+NEW_TERM_TIMEOUTS = 1.5  # peer timeouts, after which a cluster's agent has released the output without that reply
+MAX_REPLY_FRACTION = 0.6  # of the limit, for the sum of both
 
 
-def reply_ns(delay_ns: int, limit_ns: int) -> int:
-    """Return how much earlier INVALIDATE is sent to a secondary whose heartbeats have this delay."""
-    return min(REPLY_DELAYS * delay_ns, round(MAX_REPLY_FRACTION * limit_ns))
+def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int = 0) -> int:
+    """Return how much earlier INVALIDATE is sent to a secondary whose heartbeats have this delay. `stall_ns`: how long
+    it takes for an ack, if its reply waits for a write to its storage too.
+    """
+    write_ns = min(stall_ns, NEW_TERM_TIMEOUTS * policy.peer_timeout_ns)
+    return round(min(REPLY_DELAYS * delay_ns + write_ns, MAX_REPLY_FRACTION * policy.max_output_delay_ns))
 
 
 class OutputDelayLimit:

@@ -53,6 +53,8 @@ class HandedBack:
 class OwnerArbiter(Protocol):
     """Decides for one engine. A result of None leaves the term and the owner unchanged."""
 
+    standby_stores_invalidation: bool  # it confirms INVALIDATE only after a durable write (Ownership.up_to_date)
+
     def standby(self, record: Ownership, name: str, *, unsafe: bool) -> PeerAddress | None:
         """Return the secondary that the engine of the guest `name` must use. None: the operator chooses it. `unsafe`:
         output is not buffered, or a disk is not replicated. Raises OwnershipError or UsageError if no engine may start.

@@ -15,6 +15,8 @@ class ClusterOwnerArbiter:
     engine. One primary serves one term.
     """
 
+    standby_stores_invalidation = True
+
     def __init__(self, term: int) -> None:
         self._term = term
 

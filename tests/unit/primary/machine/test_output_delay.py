@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.ha.owner.cluster import ClusterOwnerArbiter
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary import machine as p
@@ -189,6 +190,26 @@ def test_invalidation_starts_earlier_if_its_reply_will_be_late(delay_ms: int, wa
     for waiting_ms, is_due in ((waited_ms, False), (waited_ms + 1, True)):
         steps = machine.handle(e.Tick(now, waiting_ns=waiting_ms * MS, delay_ns=delay_ms * MS), now)
         assert (e.SendInvalidate in kinds(steps)) is is_due
+
+
+@pytest.mark.parametrize(("is_cluster", "due_ms"), [(False, 4500), (True, 3000)])
+def test_invalidation_leaves_time_for_a_new_term_if_the_standby_stalls(is_cluster: bool, due_ms: int) -> None:
+    machine = protected(ClusterOwnerArbiter(1) if is_cluster else None)
+    start = machine.scheduler.next_start
+    send_next(machine)
+    for waiting_ms, is_due in ((due_ms, False), (due_ms + 1, True)):
+        steps = tick_waiting(machine, start + waiting_ms * MS, waiting_ms * MS)
+        assert (e.SendInvalidate in kinds(steps)) is is_due
+
+
+@pytest.mark.parametrize(("delay_ms", "waiting_ms", "lost_ms"), [(0, 0, 1000), (400, 0, 2600), (400, 3000, 1000)])
+def test_late_secondary_has_a_longer_timeout_until_a_client_reaches_the_limit(
+    delay_ms: int, waiting_ms: int, lost_ms: int
+) -> None:
+    machine = protected()
+    for age_ms, is_up in ((0, True), (lost_ms, True), (lost_ms + 1, False)):
+        machine.handle(e.Tick(MS, waiting_ns=waiting_ms * MS, delay_ns=delay_ms * MS), (age_ms + 1) * MS)
+        assert machine.peer_up is is_up
 
 
 def test_secondary_that_keeps_returning_without_an_ack_gets_one_grace() -> None:
