@@ -248,8 +248,8 @@ class PrimaryStats:
             self._metrics.lag(epoch - 1 - acked_epoch)  # `committed` is as old as the last heartbeat
 
     def disks(self, to_copy: int) -> None:
-        """Record how many bytes the disk resync has left."""
-        self._disks = replace(self._disks, out_of_sync_bytes=to_copy)
+        """Record how many bytes the disk resync has left. A block that the guest has rewritten may count twice."""
+        self._disks = replace(self._disks, out_of_sync_bytes=min(to_copy, self._disks.bytes))
         self._metrics.disks_out_of_sync(to_copy)
 
     def wrote(self, nbytes: int) -> None:
