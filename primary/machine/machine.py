@@ -548,6 +548,7 @@ class PrimaryMachine:
         elif not event.same_process:
             self._new_session(problems.PEER_RESTARTED if had_session else problems.WAITING_FOR_PEER)
         elif self._invalidation is not None:  # the next tick repeats the request
+            self._invalidation.began_ns = self._now
             self._in_flight.reset_timers(self._now)  # or an overdue ack would end the connection before that
             self._enter(PrimaryState.INVALIDATING, problems.invalidating(self._invalidation.request.reason))
         else:
@@ -812,12 +813,16 @@ class PrimaryMachine:
         if self._switchover.ends_capture:  # it has its own limit, and a yield needs the replica
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         elif waiting_ns:
-            stall_ns = max(self._last_stall_ns, self._stall_ns) if self._arbiter.standby_stores_invalidation else 0
+            stall_ns = max(self._last_stall_ns, self._stall_ns) if self._arbiter.can_drop_standby else None
             waiting_ns = self._waited(waiting_ns) + reply_ns(self.policy, self._last_tick[0].delay_ns, stall_ns)
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
             waiting_ns += limit_ns  # the client would wait that long in vain
-        if self._invalidation is not None:
-            self._repeat_request(self._invalidation)
+        if (pending := self._invalidation) is not None:
+            is_late = self._now - pending.began_ns > self.policy.peer_timeout_ns
+            if is_late and self._arbiter.can_drop_standby and self.output.buffering:
+                self._disconnect(problems.PEER_UNREACHABLE)
+            else:
+                self._repeat_request(pending)
         elif (
             self.state in REPLICATING
             and self.output.buffering
@@ -833,7 +838,7 @@ class PrimaryMachine:
             return  # stopping: already requested; connecting: the replica belongs to a discarded session
         if self.peer_up:
             self._enter(PrimaryState.INVALIDATING, problems.invalidating(invalidation.request.reason))
-        self._invalidation = invalidation
+        self._invalidation, invalidation.began_ns = invalidation, self._now
         self._send_request(invalidation)
 
     def _send_request(self, pending: _PendingRequest) -> None:

@@ -13,15 +13,19 @@ BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubl
 MAX_BACKOFF_NS = 960_000_000_000
 REPLY_DELAYS = 4  # of heartbeats, for the reply to INVALIDATE; a starved secondary has taken that long
 NEW_TERM_TIMEOUTS = 1.5  # peer timeouts, after which a cluster's agent has released the output without that reply
-MAX_REPLY_FRACTION = 0.6  # of the limit, for the sum of both
+MAX_REPLY_FRACTION = 0.6  # of the limit, for either; the rest must suffice for an epoch
 
 
-def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int = 0) -> int:
-    """Return how much earlier INVALIDATE is sent to a secondary whose heartbeats have this delay. `stall_ns`: how long
-    it takes for an ack, if its reply waits for a write to its storage too.
+def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int | None = None) -> int:
+    """Return how much earlier INVALIDATE is sent to a secondary whose heartbeats have this delay.
+
+    `stall_ns`: in a cluster, how long the standby takes for an ack. Its reply waits for a durable write too, but the
+    owner waits for only one peer timeout, and then begins a new term.
     """
-    write_ns = min(stall_ns, NEW_TERM_TIMEOUTS * policy.peer_timeout_ns)
-    return round(min(REPLY_DELAYS * delay_ns + write_ns, MAX_REPLY_FRACTION * policy.max_output_delay_ns))
+    needed_ns: float = REPLY_DELAYS * delay_ns
+    if stall_ns is not None:
+        needed_ns = min(needed_ns + stall_ns, NEW_TERM_TIMEOUTS * policy.peer_timeout_ns)
+    return round(min(needed_ns, MAX_REPLY_FRACTION * policy.max_output_delay_ns))
 
 
 class OutputDelayLimit:

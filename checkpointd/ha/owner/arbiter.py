@@ -53,7 +53,7 @@ class HandedBack:
 class OwnerArbiter(Protocol):
     """Decides for one engine. A result of None leaves the term and the owner unchanged."""
 
-    standby_stores_invalidation: bool  # it confirms INVALIDATE only after a durable write (Ownership.up_to_date)
+    can_drop_standby: bool  # a new term releases the output, without a reply or a fence of the secondary
 
     def standby(self, record: Ownership, name: str, *, unsafe: bool) -> PeerAddress | None:
         """Return the secondary that the engine of the guest `name` must use. None: the operator chooses it. `unsafe`:

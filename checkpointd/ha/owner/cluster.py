@@ -15,7 +15,7 @@ class ClusterOwnerArbiter:
     engine. One primary serves one term.
     """
 
-    standby_stores_invalidation = True
+    can_drop_standby = True
 
     def __init__(self, term: int) -> None:
         self._term = term

@@ -20,7 +20,7 @@ RECONNECT_NS: Final = 1_000_000_000
 class PairOwnerArbiter:
     """Decides within the primary. The proof is a fence, or the secondary's reply."""
 
-    standby_stores_invalidation = False
+    can_drop_standby = False
 
     def __init__(self, fence_delay_ns: int | None = None) -> None:
         """`fence_delay_ns`: from the last contact to the fence; None: never fence. Like Pacemaker's pcmk_delay_base, it

@@ -202,6 +202,18 @@ def test_invalidation_leaves_time_for_a_new_term_if_the_standby_stalls(is_cluste
         assert (e.SendInvalidate in kinds(steps)) is is_due
 
 
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_only_a_cluster_drops_a_standby_that_sends_heartbeats_but_does_not_invalidate(is_cluster: bool) -> None:
+    machine = protected(ClusterOwnerArbiter(1) if is_cluster else None)
+    assert e.SendInvalidate in kinds(tick_waiting(machine, MS))
+    for after_ns, is_up in ((BASE.peer_timeout_ns, True), (BASE.peer_timeout_ns + 1, not is_cluster)):
+        tick_waiting(machine, MS + after_ns)
+        assert machine.peer_up is is_up
+    # Without a quorum, no new term begins.
+    machine.handle(e.HelloAcked(same_process=True, has_image=True, has_replica=True), 2 * BASE.peer_timeout_ns)
+    assert e.SendInvalidate in kinds(tick_waiting(machine, 2 * BASE.peer_timeout_ns + MS))
+
+
 @pytest.mark.parametrize(("delay_ms", "waiting_ms", "lost_ms"), [(0, 0, 1000), (400, 0, 2600), (400, 3000, 1000)])
 def test_late_secondary_has_a_longer_timeout_until_a_client_reaches_the_limit(
     delay_ms: int, waiting_ms: int, lost_ms: int
