@@ -23,6 +23,7 @@ class InFlightPart:
     delivered: bool = False  # all frames have arrived, or sending has failed; cleared by a retransmission
     queried_ns: int = 0  # when the part was last sent or queried
     delivered_ns: int = 0  # when `delivered` was first set; 0: the first transmission is in progress
+    timeout_from_ns: int = 0  # see is_overdue()
     is_complete: bool = True  # no frame is known to have been lost or dropped
     has_arrived: bool = False  # a transmission has reached its end, so a further one repeats work
 
@@ -47,6 +48,13 @@ class InFlightPart:
         if is_progress:
             self.restart_timers(now)
         return is_progress
+
+    def is_overdue(self, timeout_ns: int, allowance_ns: int, now: int) -> bool:
+        """Return whether the ack has timed out. The allowance comes first, and what has elapsed of it stays granted:
+        it shrinks as soon as the secondary recovers, which is before the ack.
+        """
+        self.timeout_from_ns = max(self.timeout_from_ns, min(self.delivered_ns + allowance_ns, now))
+        return now - self.timeout_from_ns > timeout_ns
 
     def query(self, now: int) -> QueryMissing:
         self.queried_ns = now

@@ -520,7 +520,7 @@ class PrimaryMachine:
         if self.state is PrimaryState.PROTECTED and self._is_overdue:
             self._enter(PrimaryState.SYNCING, self.suspend_problem or problems.checkpoint_overdue(self.acked_epoch))
         if self.peer_up and head and head.delivered:
-            if self._now - head.delivered_ns > self.policy.ack_timeout_ns + self.allowance_ns:
+            if head.is_overdue(self.policy.ack_timeout_ns, self.allowance_ns, self._now):
                 self._disconnect(problems.ack_timeout(head.epoch))
             elif self._now - head.queried_ns > self.policy.retry_interval_ns + self.sync_delay_ns:
                 self._emit(head.query(self._now))

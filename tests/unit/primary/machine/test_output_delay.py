@@ -234,6 +234,16 @@ def test_secondary_that_keeps_returning_without_an_ack_gets_one_grace() -> None:
         assert (e.SendInvalidate in kinds(tick_waiting(machine, now + MS))) is is_due
 
 
+def test_secondary_that_recovers_from_an_overload_has_the_entire_ack_timeout() -> None:
+    machine, now = welcomed(), 2 * BASE.ack_timeout_ns
+    machine.handle(e.Staged(0, 3, 3), 0)
+    machine.handle(e.Sent(machine.epoch, 0), MS)
+    machine.handle(e.Tick(now, delay_ns=500 * MS), now)
+    for after_ns, is_up in ((BASE.ack_timeout_ns, True), (BASE.ack_timeout_ns + 1, False)):
+        machine.handle(e.Tick(now + after_ns), now + after_ns)
+        assert machine.peer_up is is_up
+
+
 @pytest.mark.parametrize(("delay_ms", "silent_ms", "is_kept"), [(0, 0, False), (500, 0, True), (500, 5001, False)])
 def test_sync_waits_longer_for_an_ack_only_while_heartbeats_are_late(
     delay_ms: int, silent_ms: int, is_kept: bool
