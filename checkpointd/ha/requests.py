@@ -377,7 +377,7 @@ class CheckAddedDisks(Request[AddedDisks]):
 
 @dataclass(frozen=True)
 class OccupiedVolumes(Request[str]):
-    """Describe the other data that the host has at the paths of added disks, with the commands that give it up; "": it
+    """Describe the other data that the host has at the paths of added disks, with the commands that discard it; "": it
     has none. Nothing changes.
     """
 

@@ -341,13 +341,13 @@ class FlowControl:
         """
         limit_ns = self._policy.suspension_limit_ns
         if self.is_suspended and self.waited(0, now) > limit_ns:
-            self._give_up(now, in_sync=in_sync)
+            self._end_throttle(now, in_sync=in_sync)
         elif in_sync and self.is_full and self.window.transfer_ns(self._excess) > limit_ns:
             is_shortened = self._ceiling is not None and self._policy.max_throttle < 1
             if not is_shortened:
-                self._give_up(now, in_sync=True)
+                self._end_throttle(now, in_sync=True)
 
-    def _give_up(self, now: int, *, in_sync: bool) -> None:
+    def _end_throttle(self, now: int, *, in_sync: bool) -> None:
         if in_sync:  # otherwise output_delay.py backs off, if a client has waited
             self.admission.failed(self._excess, now)
         self.interrupt()

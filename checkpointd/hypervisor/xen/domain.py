@@ -343,7 +343,7 @@ class XenDomain:
         return times if min(times) >= 0 else []
 
     def has_runnable_vcpu(self) -> bool:
-        # Not by the CPU times, which stand still while a vCPU waits for the processor on which this process runs.
+        # Not by the CPU times, which do not grow while a vCPU waits for the processor on which this process runs.
         info = ffi.new("struct xen_dominfo *")
         return not (lib.xen_domain_state(self._libs, self._info.domid, info) or info.flags & lib.XEN_STATE_BLOCKED)
 

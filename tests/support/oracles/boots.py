@@ -1,7 +1,7 @@
 """Finds the faults that have made the boot of a cluster's guest unavoidable. Pure; times are Unix times.
 
 One failure must never cost a protected guest its memory. So a boot needs the loss of the running guest, and a second
-reason for which no replica could take its place. That the owner has given up a replica is no such reason by itself.
+reason for which no replica could take its place. That the owner has dropped a replica is no such reason by itself.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from checkpointd.daemon.units import SECOND
 
 # s of faults that can keep a standby from replying for PEER_GRACE. Connections and processes need the rest to recover.
 UNREACHABLE_FOR = PEER_GRACE / SECOND / 2
-CLIENT_WAIT = 0.5  # s for which a request must have waited before its owner may give up the replica; five epochs
+CLIENT_WAIT = 0.5  # s for which a request must have waited before its owner may drop the replica; five epochs
 
 
 class BootCause(StrEnum):
@@ -53,7 +53,7 @@ class Replica(NamedTuple):
 
     since: float  # the start of its sync
     until: float = math.inf  # it lacks the effect of any request that was sent after this, and was answered
-    given_up: float = math.inf  # when the owner began to invalidate it, or began another term
+    dropped: float = math.inf  # when the owner began to invalidate it, or began another term
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +93,7 @@ def last_replica(events: Iterable[StateChange]) -> Replica | None:
             if replica:
                 keeps = event.state in (PrimaryState.CONNECTING, PrimaryState.SYNCING)
                 until = min(replica.until, replica.since if vm_lost else event.time)
-                replica = Replica(replica.since, until, min(replica.given_up, math.inf if keeps else event.time))
+                replica = Replica(replica.since, until, min(replica.dropped, math.inf if keeps else event.time))
             began, vm_lost = event.time, False
     # In COLO mode, output leaves without a checkpoint. Only the secondary VM had its effect.
     return replica._replace(until=replica.since) if replica and vm_lost else replica
@@ -124,8 +124,8 @@ def cause_of(boot: Event, last: Event, crashes: Sequence[Crash], outages: Sequen
     crash = max(crashes, key=lambda each: each.term)  # any other host had an obsolete domain
     if (replica := crash.replica) is None or last.time > replica.until:  # the guest has replied without a replica
         return BootCause.NO_REPLICA if crash.standby else BootCause.ALONE
-    given_up = replica.given_up if crash.standby else min(replica.given_up, crash.time)
-    if last.time + CLIENT_WAIT <= given_up <= crash.time:  # the client sends each request after the last reply
+    dropped = replica.dropped if crash.standby else min(replica.dropped, crash.time)
+    if last.time + CLIENT_WAIT <= dropped <= crash.time:  # the client sends each request after the last reply
         return BootCause.CLIENT_WAITED
     if crash.standby is None:
         return None

@@ -21,7 +21,7 @@ class Ledger:
         self.acknowledged: set[int] = set()
         self._volumes: Volumes = {}  # at the last audit
         self._released: set[int] = set()  # on no volume, by the operator's decision
-        self._discarded: dict[str, AbstractSet[int]] = {}  # by host: what its volume had when the operator gave it up
+        self._discarded: dict[str, AbstractSet[int]] = {}  # by host: what its volume had when the operator discarded it
 
     def acknowledge(self, keys: Iterable[int]) -> None:
         self.acknowledged.update(keys)

@@ -244,12 +244,10 @@ def test_secondary_that_recovers_from_an_overload_has_the_entire_ack_timeout() -
         assert machine.peer_up is is_up
 
 
-@pytest.mark.parametrize(("delay_ms", "silent_ms", "is_kept"), [(0, 0, False), (500, 0, True), (500, 5001, False)])
-def test_sync_waits_longer_for_an_ack_only_while_heartbeats_are_late(
-    delay_ms: int, silent_ms: int, is_kept: bool
-) -> None:
+@pytest.mark.parametrize(("delay_ms", "age_ms", "is_kept"), [(0, 0, False), (500, 0, True), (500, 5001, False)])
+def test_sync_waits_longer_for_an_ack_only_while_heartbeats_are_late(delay_ms: int, age_ms: int, is_kept: bool) -> None:
     machine, now = welcomed(), 3 * BASE.ack_timeout_ns
     machine.handle(e.Staged(0, 3, 3), 0)
     machine.handle(e.Sent(machine.epoch, 0), MS)
-    machine.handle(e.Tick(now - silent_ms * MS, delay_ns=delay_ms * MS), now)
+    machine.handle(e.Tick(now - age_ms * MS, delay_ns=delay_ms * MS), now)
     assert machine.state is (p.PrimaryState.SYNCING if is_kept else p.PrimaryState.DISCONNECTED)
