@@ -499,8 +499,6 @@ class PrimaryService:
             self._check_guest()
         if self._exit_status is None:
             self._colo.update()
-        self._sender.allowance_ns = self._machine.allowance_ns
-        self._control.set_peer_timeout(self._machine.peer_timeout_ns)
         self._reporter.observe_epochs()
         self._has_changed |= self._metrics.alarms != self._reporter.snapshot.alarms  # any thread may raise one
         now = self._clock()
@@ -740,6 +738,8 @@ class PrimaryService:
 
     def _run_periodic_work(self, now: int) -> None:
         machine, reporter = self._machine, self._reporter
+        self._sender.allowance_ns = machine.allowance_ns
+        self._control.set_peer_timeout(machine.peer_timeout_ns)
         self._update_fitness()
         if self._exit_status is None:
             self._sync.update(self._options.sync_rate)

@@ -641,9 +641,10 @@ class PrimaryMachine:
 
     def _limit_throttle(self) -> None:
         """Apply --max-output-delay to the throttle, unless buffered output has to wait in any case."""
+        in_sync = self.sync_may_wait
         if not (self.output.buffering and self._delay_limit.is_postponed(self._now)):
-            self.flow.check_suspension(self._now, in_sync=self.sync_may_wait)
-        if self.sync_may_wait:
+            self.flow.check_suspension(self._now, in_sync=in_sync)
+        if in_sync:
             self._next.check_backlog()
             if e.BurstSampled not in self._alarmed and self.flow.window.link_rate and (problem := self.shortfall):
                 self._alarmed.add(e.BurstSampled)
