@@ -201,6 +201,7 @@ class Scheduler:
             if not self.output_waiting and sent - self._output_until >= MAX_GAP_NS:
                 self._output_since = sent
             self._output_until = now
+            busy = busy and self._spare_cpu.ready_at <= now  # a saturated guest would not become idle
             self._first_output, self._last_active = min(self._first_output, sent), now if busy else sent
             self._plan(now)
 

@@ -269,6 +269,18 @@ def test_client_beside_a_cpu_bound_job_waits_10_ms_if_pauses_are_short(idle_vcpu
     assert guest.stalled_ns <= 0.07 * DURATION
 
 
+@pytest.mark.parametrize("think_ms", [0.3, 20])
+@pytest.mark.parametrize(("pause_ms", "engine_ms"), [(30, 45), (40, 60), (60, 80)])
+def test_client_beside_a_cpu_bound_job_waits_for_only_one_slow_checkpoint(
+    pause_ms: int, engine_ms: int, think_ms: float
+) -> None:
+    """As with a job that changes much memory. Its guest never becomes idle."""
+    load = Load(clients=1, think=think_ms * MS, batch=True, pause=pause_ms * MS, engine=engine_ms * MS)
+    (guest,) = host(DEFAULT, load)
+    assert fmean(guest.latencies) <= 1.1 * max(FIXED.ns, load.pause + load.engine * 4 / 3)
+    assert_not_slower(load)
+
+
 def test_idle_guest_gets_one_checkpoint_a_second_and_uses_no_budget() -> None:
     (guest,) = host(DEFAULT, Load())
     assert (len(guest.pauses), guest.scheduler.spent_ns) == (DURATION // S, 0)
