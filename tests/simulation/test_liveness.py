@@ -96,6 +96,15 @@ def test_standby_that_was_rolled_back_leaves_the_guest_to_its_owner(since_the_sn
     world.settle()
 
 
+@pytest.mark.parametrize("direction", "-<>")
+@pytest.mark.parametrize("owner_delay", [1, 5])
+def test_standby_that_was_rolled_back_waits_for_an_owner_that_reaches_only_etcd(
+    direction: str, owner_delay: int
+) -> None:
+    commands = f"{ROLLED_BACK}; cut a {direction} b agents; power-on b; power-on c; wait {owner_delay}; power-on a"
+    assert outcome(Cluster(), commands) == ("serves", ["a: guest boots"])
+
+
 @pytest.mark.parametrize("third_host", ["power-on c", "drain c"])
 def test_owner_that_returns_after_the_boot_of_older_disks_is_reported_and_not_overwritten(third_host: str) -> None:
     world = Cluster()

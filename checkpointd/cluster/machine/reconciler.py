@@ -442,7 +442,9 @@ class _GuestStep:
         if self.obstacle:
             return self._blocked(self.obstacle)
         owner = self._report_of(self.record.owner)
-        is_lost = owner.has_lost_guest if owner else self._has_lasted("owner unreachable", PEER_GRACE)
+        # Only the owner can detect a rollback of this host. With etcd, it normally boots the guest after PEER_GRACE.
+        limit = PROCESS_LIMIT if self.record.owner in self.view.cluster.heartbeats else PEER_GRACE
+        is_lost = owner.has_lost_guest if owner else self._has_lasted("owner unreachable", limit)
         is_due = is_lost and self.view.local.secondary_ready  # which a won claim needs
         required = None
         if owner:
