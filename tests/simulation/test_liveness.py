@@ -105,6 +105,12 @@ def test_standby_that_was_rolled_back_waits_for_an_owner_that_reaches_only_etcd(
     assert outcome(Cluster(), commands) == ("serves", ["a: guest boots"])
 
 
+@pytest.mark.parametrize("absence", ["power-off a", "kill a agent", f"{ALL_OFF}; power-on b; power-on c"])
+def test_standby_that_has_detected_its_rollback_does_not_boot_without_its_owner(absence: str) -> None:
+    commands = f"{ROLLED_BACK}; cut a - all etcd; {ALL_ON}; wait 6; {absence}; wait 40; reconnect a - all; power-on a"
+    assert outcome(Cluster(), commands) == ("serves", ["a: guest boots"])
+
+
 @pytest.mark.parametrize("third_host", ["power-on c", "drain c"])
 def test_owner_that_returns_after_the_boot_of_older_disks_is_reported_and_not_overwritten(third_host: str) -> None:
     world = Cluster()

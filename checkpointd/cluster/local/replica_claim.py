@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from checkpointd.cluster.local.final_disks import store_claim
@@ -10,13 +11,14 @@ from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha.inspection import inspect
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.disk.recovery import recover
-from checkpointd.util.errors import VolumeError
+from checkpointd.util.errors import OwnershipError, VolumeError
 from checkpointd.util.proc import boot_id
 
 
 def claim(records: OwnershipStore, uuid: str, term: int, required_epoch: int = 0) -> None:
     """Verify the volumes of the up-to-date standby of `term`, make them bootable, and store its claim. Can be repeated
-    after a crash. `required_epoch`: the owner's position. Raises VolumeError, OwnershipError, StateError and OSError.
+    after a crash. `required_epoch`: the owner's position; a copy that is behind it is no longer up to date. Raises
+    VolumeError, OwnershipError, StateError and OSError.
     """
     before = records.load(uuid)
     claimed = before.claimed_without_memory(term, None, boot_id())
@@ -28,7 +30,11 @@ def claim(records: OwnershipStore, uuid: str, term: int, required_epoch: int = 0
                     f"The journal of {before.display_name} has no complete epoch, so the guest is not booted here. "
                     "Wait for its owner, or see `checkpointd runbook owner-unreachable`."
                 )
-            claimed = before.claimed_without_memory(term, recovered.epoch, boot_id(), required=required_epoch)
+            try:
+                claimed = before.claimed_without_memory(term, recovered.epoch, boot_id(), required=required_epoch)
+            except OwnershipError:  # the owner may fail again, and its position is then unknown
+                records.update(uuid, lambda old: replace(old, up_to_date=False))
+                raise
             as_owner = claimed.adopted(claimed.claim_record())
             for disk, path in before.replicas.items():  # recover() only logs an error of a change log
                 if inspect(records.host_dir, as_owner, disk, Path(path)).integrity is not Integrity.INTACT:

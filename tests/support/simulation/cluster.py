@@ -423,7 +423,13 @@ class ClusterHost(Host):
                 if self.copy_state is not CopyState.INTACT or self.storage != "works" or not self.uplink:
                     return FAULT
                 epoch = self.journal_epoch
-                self.update(lambda old: old.claimed_without_memory(term, epoch, self.boot_id, required=required or 0))
+                try:
+                    claimed = self.record.claimed_without_memory(term, epoch, self.boot_id, required=required or 0)
+                except OwnershipError:
+                    if not self.record.has_replica:
+                        self.update(lambda old: replace(old, up_to_date=False))
+                    raise
+                self.update(lambda _: claimed)
             case a.Adopt(_, record, peer):
                 self._forget_end(record)
                 self.update(

@@ -62,6 +62,13 @@ def test_copy_without_a_change_log_is_not_claimed(standby: OwnedHost, monkeypatc
     assert standby.record.has_claim
 
 
+def test_copy_behind_its_owners_position_is_not_claimed_without_that_position_either(standby: OwnedHost) -> None:
+    with pytest.raises(CheckpointdError, match="rolled back"):
+        replica_claim.claim(standby.records, WEB, TERM, required_epoch=3)
+    with pytest.raises(CheckpointdError, match="not the up-to-date standby"):
+        replica_claim.claim(standby.records, WEB, TERM)
+
+
 FAULTS: dict[str, Callable[[OwnedHost], object]] = {
     "outdated": lambda host: host.change(lambda record: replace(record, up_to_date=False)),
     "in a session": lambda host: host.change(lambda record: replace(record, has_replica=True)),
