@@ -149,6 +149,24 @@ def test_override_is_published_by_another_host_if_its_own_has_no_etcd() -> None:
     assert (world.etcd.record.owner, world.host("b").domain) == (world.host("a").id, None)
 
 
+@pytest.mark.parametrize(
+    ("override", "forced", "other"),
+    [
+        ("power-off b; wait 3; force-standalone a", "a", "b"),
+        (f"{ALL_OFF}; power-on b; wait 3; force-failover b", "b", "a"),
+    ],
+)
+@pytest.mark.parametrize("absence", ["cut {} - all", "kill {} agent", "power-off {}"])
+def test_override_is_published_by_a_host_that_has_seen_it_before_the_quorum_returned(
+    override: str, forced: str, other: str, absence: str
+) -> None:
+    world = Cluster()
+    apply_all(world, f"quorum lost; {override}; wait 5; client idle")
+    world.host(other).is_kept_off = False
+    apply_all(world, f"power-on {other}; wait 5; {absence.format(forced)}; wait 5; quorum regained; wait 40")
+    assert (world.etcd.record.owner, world.host(other).domain) == (world.host(forced).id, None)
+
+
 def test_override_is_published_by_a_host_that_has_never_had_the_guest() -> None:
     world = Cluster()
     apply_all(world, "cut a - all etcd; power-off b; wait 3; force-standalone a; wait 5")

@@ -1,7 +1,8 @@
 """The agent's decisions: from a View to the next action for each guest. Pure: no I/O and no clock.
 
 Each step starts again from the guest's spec, its record and the hosts' reports, and returns the first action that is
-missing. Only timers and back-offs are kept in memory, and safety depends on none of them (docs/design/cluster.md):
+missing. Only timers, back-offs and an unpublished override are kept in memory. These rules depend on none of them
+(docs/design/cluster.md):
 
 1. The owner unblocks output, resumes a domain or boots only in a term without a standby, which it has *adopted*.
 2. The standby takes over only with a stored claim, and only from the record that it has adopted.
@@ -84,6 +85,7 @@ class _TermMemory:
     promotion_cancelled: bool = False
     next_shutdown_request: int = 0
     failed_boot: tuple[GuestSpec, Problem] | None = None  # with a new definition, until that is cancelled
+    override: TermRecord | None = None  # a forced term that is to be published, even if its host becomes unreachable
 
 
 @dataclass(slots=True)
@@ -345,13 +347,16 @@ class _GuestStep:
         reports = {host: self._report_of(host) or NO_REPORT for host in self.view.peers} | {self.view.host: self.local}
         stored = (each.stored for each in reports.values() if each.stored and not each.restored)
         forced = [each.record for each in stored if _is_forced(each, self.record)]
-        if self._obstacle or len(forced) != 1 or forced[0].term <= self.record.term:
+        seen, self.in_term.override = self.in_term.override, None
+        forced = forced or ([seen] if seen and seen.owner not in reports else [])
+        if len(forced) != 1 or forced[0].term <= self.record.term:
             return None
         record, owner = self.record, reports.get(self.record.owner, NO_REPORT)
         was_promoted = record.cause in _PROMOTIONS and record.term > forced[0].term - OVERRIDE_TERM_STEP
         has_rival = record.owner != forced[0].owner and (owner.is_serving or (was_promoted and not owner.never_ran))
+        self.in_term.override = None if has_rival else forced[0]
         action = a.CompareAndSwap(self.uuid, record, forced[0])
-        return action if not has_rival and _is_due(self.memory, action, self.now) else None
+        return action if not (has_rival or self._obstacle) and _is_due(self.memory, action, self.now) else None
 
     def _follow_record(self) -> a.Action | None:
         """Adopt a later record, or act in this host's role in the adopted one."""
@@ -406,7 +411,7 @@ class _GuestStep:
             stored = peer.guests.get(self.uuid, NO_REPORT).stored
             if stored and _is_ahead(stored.record, self.record):
                 return problems.PEER_AHEAD
-        return None
+        return problems.PEER_AHEAD if self.in_term.override else None
 
     # ------------------------------------------------------------ the standby, and hosts without a role
 
