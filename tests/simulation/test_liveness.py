@@ -196,6 +196,23 @@ def test_guest_whose_boots_fail_moves_to_a_host_that_can_boot_it(commands: str, 
     assert outcome(Cluster(), commands) == ("serves", [f"{host}: guest boots"])
 
 
+@pytest.mark.parametrize("outage", [ALL_OFF, "shut-down a; shut-down b; shut-down c; wait 30"])
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    "standby_returns", ["wait 15; power-on b", "wait 400; power-on b", "cut b - all etcd; power-on b; wait 90"]
+)
+def test_owner_that_returns_with_failed_storage_leaves_the_guest_to_a_late_standby(
+    outage: str, fault: str, standby_returns: str
+) -> None:
+    commands = f"{outage}; storage a {fault}; power-on a; power-on c; {standby_returns}; reconnect b - all"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
+
+
+def test_owner_whose_storage_returns_late_boots_without_its_standby() -> None:
+    commands = f"{ALL_OFF}; storage a fails; power-on a; power-on c; wait 60; storage a works"
+    assert outcome(Cluster(), commands) == ("serves", ["a: guest boots"])
+
+
 def test_guest_that_boots_nowhere_moves_ever_less_often_and_boots_once_it_can() -> None:
     world = Cluster()
     apply_all(world, "toolstack a fails; toolstack b fails; toolstack c fails; guest a crash; wait 600")

@@ -373,8 +373,8 @@ class LocalHost:
         )
 
     def _suspect_storage(self, guests: Mapping[str, GuestReport]) -> list[str]:
-        """Return the guests whose engine has died, and whose volumes fail or have not responded yet."""
-        lost = (uuid for uuid, report in guests.items() if _has_lost_engine(report))
+        """Return the guests whose engine has ended, and whose volumes fail or have not responded yet."""
+        lost = (uuid for uuid, report in guests.items() if _needs_volume_test(report))
         tests = {uuid: partial(volumes.have_failed, self.records, self._run_dir, uuid) for uuid in lost}
         return [uuid for uuid, failed in self._volume_tests.run(tests).items() if failed or failed is None]
 
@@ -1004,10 +1004,12 @@ def _process_of(entry: DaemonEntry) -> HostIdentity:
     return HostIdentity(boot_id(), entry.pid, entry.start_time)
 
 
-def _has_lost_engine(guest: GuestReport) -> bool:
-    """Return whether this host owns a domain that has no engine, and of which the standby may have a replica."""
-    has_standby = guest.stored is not None and guest.stored.is_owner and guest.stored.record.standby is not None
-    return has_standby and guest.engine is None and (guest.output_blocked or guest.domain is DomainState.ENDED)
+def _needs_volume_test(guest: GuestReport) -> bool:
+    """Return whether this host owns a guest that has no engine, and whose standby may have the only sound copy."""
+    if guest.stored is None or not guest.stored.is_owner or guest.stored.record.standby is None or guest.engine:
+        return False
+    must_boot = guest.has_lost_guest and not guest.stored.record.is_stopped
+    return must_boot or guest.output_blocked or guest.domain is DomainState.ENDED
 
 
 def _stopped_guests(guests: Mapping[str, GuestReport], state: ClusterState) -> dict[str, tuple[str, ...]]:

@@ -227,8 +227,8 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
 
 
 def have_failed(records: OwnershipStore, run_dir: Path, uuid: str) -> bool:
-    """Return whether a volume of a guest that runs here fails now, or has returned an error to the guest. Blocks while
-    the storage does. A test that cannot run is no failure.
+    """Return whether a volume of a guest that is owned here fails now, or has returned an error to the guest. Blocks
+    while the storage does. A test that cannot run is no failure.
     """
     from checkpointd.devices.block.capture.nbd_server import NbdServer  # late, because an idle agent needs neither
     from checkpointd.devices.block.tracking.storage_probe import StorageProbe

@@ -682,6 +682,8 @@ class _GuestStep:
             return self._blocked(problems.ORIGINAL_RUNNING if is_clone else self.obstacle or problems.AWAITING_FAILOVER)
         if (self.in_term.unfit or not ended) and self._may_fail_over():
             return self._blocked(self.obstacle or problems.AWAITING_FAILOVER)
+        if self.record.standby and self._has_better_copy(self.record.standby):  # a new term would outdate it
+            return self._blocked(problems.REPLICA_KEPT)
         if spec.shutdown:
             return self._complete_stop()
         return None if self._is_restart_delayed() else self._boot()
@@ -896,7 +898,8 @@ class _GuestStep:
         awaits_storage = engine.awaits_storage if engine else self.local.storage_suspect
         if not awaits_storage or self.spec.desired is not Desired.RUNNING:
             return False
-        return standby in self.view.cluster.hosts and (report is None or _has_replica(report))
+        may_take_over = report is None or _has_replica(report) or (report.up_to_date and self.local.has_lost_guest)
+        return standby in self.view.cluster.hosts and may_take_over
 
     def _remove_standby(self, cause: Cause = Cause.STANDBY) -> a.Action | None:
         """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""

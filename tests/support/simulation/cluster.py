@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TypeAlias, assert_never
 
 from checkpointd.admin.cluster import forced_stop
-from checkpointd.cluster.local.resource_manager import _with_evidence
+from checkpointd.cluster.local.resource_manager import _needs_volume_test, _with_evidence
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
@@ -369,6 +369,8 @@ class ClusterHost(Host):
             copy=self.verify_copy() if record.is_stopped and state is DomainState.ABSENT else None,
             learner=self.learner.report if self.learner else None,
         )
+        if self.storage != "works" and _needs_volume_test(guest):
+            guest = replace(guest, storage_suspect=True)
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
             secondary_ready=ready,
