@@ -291,6 +291,14 @@ def test_new_engine_fences_a_secondary_that_has_failed_with_the_last_one() -> No
     assert outcome(Pair(), "on-peer-loss fence; kill a engine; power-off b") == ("serves", [])
 
 
+# -------------------------------------------------------------------- the oracle
+
+
+def test_paused_domain_is_not_the_guests_memory_once_the_other_host_has_run_it() -> None:
+    commands = "switchover a; until b: guest resumes from the replica; power-off b; wait 1; power-on b"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica", "b: guest boots"])
+
+
 # -------------------------------------------------------------------- an intent that is not durable
 
 

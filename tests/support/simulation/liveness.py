@@ -189,7 +189,8 @@ class LivenessOracle:
 
     def _has_memory(self, host: Host) -> bool:
         if domain := host.domain:
-            return not domain.damaged and self._world.oracles.is_current(domain.memory)
+            is_latest = self._world.oracles.last_runner is host  # otherwise the other host may have replied since
+            return is_latest and not domain.damaged and self._world.oracles.is_current(domain.memory)
         runs = any(each.domain or each.rebooting for each in self._world.hosts)  # it may just be ending
         is_current = host.secondary is not None and self._world.oracles.is_current(host.secondary.acked)
         return is_current and not runs and not self._world.has_guest_ended

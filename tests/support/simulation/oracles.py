@@ -32,6 +32,7 @@ class Oracles:
         self.overridden = False  # an operator has promoted a stale replica, so the other copy needs `discard`
         self.diverged: set[Host] = set()  # the hosts that have refused to overwrite such a copy
         self.runs_elsewhere = False  # the guest was migrated to a host outside the simulation
+        self.last_runner: Host | None = None  # the host that has last started or unpaused the guest
         self.last_reply_ns = 0
         self.reply_ns: list[int] = []  # when each acknowledged write was confirmed
         # What a newer copy had when a rolled-back one was booted. It must stay until an operator discards it.
@@ -70,6 +71,7 @@ class Oracles:
             if other is not host and other.domain and not other.domain.held:
                 require(self._world.is_contained(other.domain), f"two copies: the guest runs on {host} and on {other}")
         require(not self.runs_elsewhere, f"two copies: the guest runs on {host} and on the target of its migration")
+        self.last_runner = host
         if memory is not None and not self.is_current(memory) and host.was_alone_after_rollback:
             self.abandoned, self._acknowledged, self.overridden = self._acknowledged, memory, True
             del self.reply_ns[len(memory) :]
