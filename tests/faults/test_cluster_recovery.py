@@ -188,6 +188,26 @@ def test_site_failure_with_a_write_in_flight_needs_no_command(rig: ClusterRig, w
     until(lambda: volume(beta, web) == volume(alpha, web), "equal volumes")
 
 
+def test_owner_that_returns_without_its_volume_waits_for_its_standby(rig: ClusterRig, web: DomainInfo) -> None:
+    alpha, beta = rig.hosts.values()
+    path = alpha.hypervisor.volume_paths(web)["disk"]
+    for host in (beta, alpha):
+        power_off(rig, host)
+    move_to_earlier_boot(alpha.directory)
+    path.unlink()
+    alpha.power_on()
+    clock = clock_of(alpha, "agent")
+
+    def has_waited() -> bool:
+        clock.jump()
+        return becomes_true(lambda: "standby keeps the replica" in alpha.logs(), 1.0)
+
+    until(has_waited, "the end of alpha's wait for beta")
+    beta.power_on()
+    until(beta.hypervisor.domains, "the boot on beta")
+    assert ask(web, "get k") == "old"
+
+
 def test_killed_engine_is_restarted_in_its_term_and_serves_a_waiting_client(rig: ClusterRig, web: DomainInfo) -> None:
     alpha = rig.hosts["alpha"]
     term = alpha.status("primary")["term"]
