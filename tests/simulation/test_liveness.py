@@ -287,6 +287,12 @@ def test_guest_keeps_its_memory_if_its_host_fails_after_its_engine(seconds: floa
     world.require_survival(10)
 
 
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_guest_keeps_its_memory_if_its_engine_dies_with_its_storage(fault: str) -> None:
+    commands = f"wait 3; storage a {fault}; kill a engine"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
 def test_new_engine_fences_a_secondary_that_has_failed_with_the_last_one() -> None:
     assert outcome(Pair(), "on-peer-loss fence; kill a engine; power-off b") == ("serves", [])
 

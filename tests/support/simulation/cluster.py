@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TypeAlias, assert_never
 
 from checkpointd.admin.cluster import forced_stop
-from checkpointd.cluster.local.resource_manager import _needs_volume_test, _with_evidence
+from checkpointd.cluster.local.resource_manager import _REPLICA_STATES, _needs_volume_test, _with_evidence
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
@@ -52,7 +52,6 @@ LATE_WRITES = 17.0  # s until a shutdown is recorded in etcd, after the longest 
 SHUTDOWN_TAKES = 0.5  # s for which a guest still writes after the request
 UNBOOTABLE = "unbootable"  # a setting with which the toolstack fails
 ENGINE_STATES = {PrimaryState.PROTECTED: EngineState.PROTECTED, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
-REPLICA_STATES = {state.value: state for state in ReplicaState}
 
 SecondaryCommand: TypeAlias = a.Claim | a.Promote | a.CancelPromotion | a.DropReplica
 
@@ -528,7 +527,7 @@ class ClusterSecondary(secondary.Secondary):
     def report(self) -> ReplicaReport | None:
         if self.is_frozen:
             return ReplicaReport(state=ReplicaState.UNRESPONSIVE)
-        state = REPLICA_STATES.get(self.machine.state)
+        state = _REPLICA_STATES.get(self.machine.state)
         return ReplicaReport(state=state, term=self.machine.term, handover=self.machine.handover) if state else None
 
     def command(self, action: SecondaryCommand) -> Problem | None:
