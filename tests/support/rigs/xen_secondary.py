@@ -60,7 +60,8 @@ class FakeXen:
         return Capacity(1 << 40, 1 << 40)
 
     def check_can_restore(self, config: str) -> Problem | None:
-        return requirements.check_can_restore(config)
+        (self._folder / "var/lib/xen").mkdir(parents=True, exist_ok=True)
+        return requirements.check_can_restore(config, root=str(self._folder))
 
     def attachments(self, info: DomainInfo) -> tuple[()]:
         return ()

@@ -176,6 +176,10 @@ def _disks(fields: Fields, root: Path | None) -> Iterator[Requirement]:
         if not _is_qdisk(disk):
             yield from _script(script, root)
             yield _module("xen-blkback")
+        if os.path.basename(script) == "block-checkpointd":  # see devices/hotplug.py
+            yield _module("dm-mod")
+            if root is not None and os.path.isfile(_below(root, str(path))):
+                yield from (_program("losetup"), _module("loop"))
 
 
 def _device_model(fields: Fields) -> Iterator[Requirement]:
@@ -456,10 +460,7 @@ def _has_ovs_bridge(name: str, _: Path) -> bool:
 
 
 def _has_state_space(root: Path) -> bool:
-    directory = root / "var/lib/xen"
-    if not directory.exists():  # libxl needs it before the stream, so the paused domain reports this
-        return True
-    found = os.statvfs(directory)
+    found = os.statvfs(root / "var/lib/xen")
     return not found.f_flag & os.ST_RDONLY and found.f_bfree * found.f_frsize >= STATE_SPACE  # root may use the reserve
 
 

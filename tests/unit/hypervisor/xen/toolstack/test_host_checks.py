@@ -15,6 +15,11 @@ from tests.support.fakes.scripts import script
 CONFIG: dict[str, Any] = {"c_info": {"type": "pvh"}, "b_info": {"kernel": "/boot/guest", "ramdisk": "/boot/guest.gz"}}
 
 
+@pytest.fixture(autouse=True)
+def _libxl_directory(tmp_path: Path) -> None:
+    (tmp_path / "var/lib/xen").mkdir(parents=True)
+
+
 def missing_on(config: object, root: Path) -> list[str]:
     return requirements.missing(json.dumps(config), str(root))
 

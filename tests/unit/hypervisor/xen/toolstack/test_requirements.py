@@ -28,6 +28,7 @@ PROGRAMS = {
     "etc/xen/scripts/xen-hotplug-common.sh": "",
     "usr/libexec/xen-qemu-system-i386": "",
     "bin/checkpointd": "",
+    "bin/losetup": "",
     "bin/xenstore-list": "",
     "bin/xenstore-read": "",
     "bin/xenstore-write": "",
@@ -38,7 +39,7 @@ FILES = {
     **dict.fromkeys(("var/log/xen/xl.log", "var/lib/xen/xenstored"), ""),
     **{f"sys/class/net/{name}/flags": "0x1003\n" for name in ("br0", "xenbr0", "eth0")},
     **{f"sys/class/net/{name}/bridge/stp_state": "0\n" for name in ("br0", "xenbr0")},
-    MODULES: "kernel/xen-blkback.ko:\nkernel/xen-netback.ko:\nkernel/tun.ko:\n",
+    MODULES: "".join(f"kernel/{name}.ko:\n" for name in ("xen-blkback", "xen-netback", "tun", "dm-mod", "loop")),
 }
 
 
@@ -82,6 +83,7 @@ def test_complete_host_has_nothing_missing_or_unknown(host: Path, name: str) -> 
         ("hvm", "usr/share/seabios", "the firmware seabios"),
         ("hvm", "var/log", "writable directory /var/log/xen"),
         ("pvh", "var/log", "writable directory /var/log/xen"),
+        ("pvh", "var/lib", "4 MiB of writable space in /var/lib/xen"),
     ],
 )
 def test_host_without_one_requirement_names_it(host: Path, name: str, removed: str, expected: str) -> None:
@@ -95,7 +97,7 @@ def test_host_without_one_requirement_names_it(host: Path, name: str, removed: s
         ("sys/class/net/br0/flags", "0x1002\n", "link state up on bridge br0"),
         ("usr/libexec/xen-qemu-system-i386", "#!/bin/sh\nexit 127", QEMU),
         ("etc/xen/scripts/block", "#!/no/bash", "program /no/bash"),
-        (MODULES, "kernel/xen-blkback.ko:\nkernel/tun.ko:\n", "kernel module xen-netback"),
+        *((MODULES, FILES[MODULES].replace(name, "x"), f"kernel module {name}") for name in ("xen-netback", "dm-mod")),
     ],
 )
 def test_host_with_a_broken_requirement_names_it(host: Path, path: str, text: str, expected: str) -> None:
@@ -146,6 +148,15 @@ def test_virtio_guest_needs_its_script_and_qemu_and_has_nothing_unknown(host: Pa
     assert missing(host, "hvm", changes) == []
     shutil.rmtree(host / "usr/libexec")
     assert missing(host, "hvm", changes) == [QEMU]
+
+
+def test_only_a_raw_file_needs_a_loop_device(host: Path) -> None:
+    (host / "bin/losetup").unlink()
+    (host / MODULES).write_text(FILES[MODULES].replace("loop", "x"))
+    assert missing(host, "pvh") == ["program losetup", "kernel module loop"]
+    (host / "dev/vg/db").unlink()
+    (host / "dev/vg/db").symlink_to(os.devnull)
+    assert missing(host, "pvh") == []
 
 
 def test_script_without_execute_permission_is_missing(host: Path) -> None:
