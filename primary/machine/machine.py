@@ -816,6 +816,7 @@ class PrimaryMachine:
         elif waiting_ns:
             stall_ns = max(self._last_stall_ns, self._stall_ns) if self._arbiter.can_drop_standby else None
             waiting_ns = self._waited(waiting_ns) + reply_ns(self.policy, self._last_tick[0].delay_ns, stall_ns)
+            waiting_ns += self.flow.window.round_trip_ns
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
             waiting_ns += limit_ns  # the client would wait that long in vain
         if (pending := self._invalidation) is not None:

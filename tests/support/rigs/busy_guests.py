@@ -199,7 +199,7 @@ class Guest:
             case _:
                 self.log.append(step)
                 if isinstance(step, e.SendInvalidate):
-                    self.inbox.append((now, e.InvalidatedReceived()))
+                    self.inbox.append((now + self.machine.flow.window.round_trip_ns, e.InvalidatedReceived()))
 
     def _checkpoint(self, step: e.Checkpoint, now: int) -> None:
         assert step.throttled == self.suspended

@@ -63,6 +63,17 @@ def test_limit_includes_the_time_that_a_guest_takes_to_suspend(megabits: int, su
     assert guest.longest_wait(host.now) <= LIMIT
 
 
+@pytest.mark.parametrize(("round_trip_ms", "limit_ms"), [(600, 5000), (300, 2000), (150, 1000)])
+def test_limit_includes_the_round_trip_of_the_invalidation(round_trip_ms: int, limit_ms: int) -> None:
+    guest = Guest(IDLE, 96 * MIB, request_ns=2 * MS, think_ns=200 * MS, max_output_delay_ns=limit_ms * MS)
+    host = Host([guest], GIGABIT, round_trip_ms * MS)
+    host.protect()
+    host.link, guest.load = MEGABIT, Load(64 * MIB, 4e9)
+    host.run(20)
+    assert PrimaryState.INVALIDATING in guest.states
+    assert guest.longest_wait(host.now) <= limit_ms * MS
+
+
 def check_random_site(seed: int) -> None:
     """Loads, the link and the secondary's speed change at random. Finally the guests are idle, and have to fit."""
     rng = random.Random(seed)
