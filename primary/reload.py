@@ -78,13 +78,19 @@ class Reloader:
 
     def set_guest(self, records: OwnershipStore, uuid: str, colo_obstacle: str | None) -> None:
         """Choose the mode, once the guest is found and locked. Without --mode, it keeps the one that it had on its
-        other host. Raises UnsupportedGuestError and StateError.
+        other host. Raises StateError, and UnsupportedGuestError unless the guest was protected before: this start may
+        be a recovery, and nothing has compared a changed configuration file with the guest.
         """
         with self._lock:
-            self._colo_obstacle = colo_obstacle
-            self._inherited = (records, uuid) if records.load(uuid).colo else None
-            wanted = self.current.options
-            self.current = _configuration(self._with_mode(wanted), self.current.status)
+            self._colo_obstacle, record = colo_obstacle, records.load(uuid)
+            self._inherited = (records, uuid) if record.colo else None
+            wanted, status = self.current.options, self.current.status
+            if wanted.mode == "colo" and colo_obstacle and record.term:
+                hint = "Set --mode remus for this guest."
+                problem = Problem("reload-failed", f"{colo_obstacle} Remus mode is used instead.", hint)
+                log.warning("%s", problem)
+                wanted, status = replace(wanted, mode="remus"), replace(status, problem=problem)
+            self.current = _configuration(self._with_mode(wanted), status)
             self._end_inheritance(wanted)
 
     @contextmanager

@@ -16,7 +16,7 @@ from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.primary.reload import Reloader
-from checkpointd.util.errors import CheckpointdError, UsageError
+from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError, UsageError
 
 UUID = "11111111-2222-4333-8444-555555555555"
 
@@ -105,6 +105,19 @@ def test_mode_of_other_host_survives_reloads_until_one_sets_the_mode(file: Path)
     reloader.check({"mode": "remus"})
     modes = [reloader.reload(each).in_effect.get("mode") for each in ({}, {"mode": "remus"}, {})]
     assert (modes, records.load(UUID).colo) == (["colo", "remus", None], False)
+
+
+def test_colo_mode_that_the_guest_cannot_use_prevents_only_its_first_protection(file: Path) -> None:
+    file.write_text('[primary]\nmode = "colo"')
+    reloader, records = started(file), OwnershipStore(file.parent)
+    with pytest.raises(UnsupportedGuestError):
+        reloader.set_guest(records, UUID, "It is an HVM guest.")
+    records.update(UUID, lambda old: replace(old, term=1))
+    reloader.set_guest(records, UUID, "It is an HVM guest.")
+    assert reloader.current.options.mode == "remus"
+    assert "It is an HVM guest." in str(reloader.current.status.problem)
+    file.write_text("")
+    assert reloader.reload().problem is None
 
 
 def test_each_default_is_shown_in_a_form_that_parses_to_it() -> None:
