@@ -205,6 +205,8 @@ class Operations(Procedure):
             needs_standby = False
         prefers_other = wanted is not None and wanted.id not in (guest.record.standby, spec.preferred_standby)
         admits = needs_standby or prefers_other or (wanted is not None and guest.record.standby is None)
+        if wanted:  # also the present standby, so that the command can be repeated after its replacement
+            spec = replace(spec, preferred_standby=wanted.id, next_standby=None if admits else spec.next_standby)
         if wanted and admits:
             self._require_available(survey, wanted, survey.owner(uuid), spec.name)
         differs = spec != guest.spec or needs_standby or prefers_other
@@ -213,8 +215,6 @@ class Operations(Procedure):
         self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
         if admits:
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted)
-        if admits and wanted:
-            spec = replace(spec, preferred_standby=wanted.id, next_standby=None)
         self._update(survey, uuid, spec, chosen)
         if wanted and guest.record.standby not in (None, wanted.id):
             self._output.line(f"{wanted.name} is preferred from the next choice of a standby. The present one stays.")

@@ -468,6 +468,13 @@ def test_protect_again_succeeds_after_its_standby_was_replaced(protected: FakeCl
     assert (code, "protected by gamma" in output, protected.web) == (0, True, before), output
 
 
+def test_protect_again_succeeds_after_the_drain_of_a_standby_that_the_agents_had_chosen(protected: FakeCluster) -> None:
+    for line in ("drain beta", "undrain beta", "protect web --standby gamma", "drain gamma"):
+        assert protected.run(line)[0] == 0
+    code, output = protected.run("protect web --standby gamma")
+    assert (code, "protected by beta" in output) == (0, True), output
+
+
 @pytest.mark.parametrize("option", ["", "--standby beta"])
 def test_protect_again_changes_nothing_while_its_standby_is_being_replaced(protected: FakeCluster, option: str) -> None:
     protected.beta.server.close()
