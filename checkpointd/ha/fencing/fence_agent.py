@@ -113,9 +113,11 @@ class FenceAgent:
 
     def require_address(self) -> None:
         """Check that the device is not given by a host name. The name server may run on the host that is fenced."""
+        port_as_ip = any(option.name.replace("-", "_") == "port_as_ip" for option in self._options)
+        names = ("ip", "ipaddr", "plug", "port") if port_as_ip else ("ip", "ipaddr")
         for option in self._options:
             host = option.value.strip('"[]')
-            if option.name in ("ip", "ipaddr") and host != "localhost" and not normalized_address(host):
+            if option.name in names and host != "localhost" and not normalized_address(host):
                 raise self._misconfigured(f"line {option.line} needs a name server", "Use the device's IP address.")
 
     def power_off(self, deadline: Deadline) -> None:

@@ -138,3 +138,10 @@ def test_check_refuses_a_device_with_a_host_name(tmp_path: Path, address: str, i
     metadata = f'<parameter name="ip" />{POWER_ACTIONS}'
     problem = fence(tmp_path, "exit 0", f"ip={address}\n", metadata).check()
     assert "needs a name server" in str(problem) if is_refused else problem is None
+
+
+@pytest.mark.parametrize("options", ["plug=beta\n", "port_as_ip=1\nplug=beta\n", "port=beta\nport-as-ip=1\n"])
+def test_check_refuses_a_named_outlet_only_if_it_is_the_address(tmp_path: Path, options: str) -> None:
+    metadata = "".join(f'<parameter name="{name}" />' for name in ("plug", "port", "port_as_ip")) + POWER_ACTIONS
+    problem = fence(tmp_path, "exit 0", options, metadata).check()
+    assert "needs a name server" in str(problem) if "ip=" in options else problem is None
