@@ -14,6 +14,8 @@ from dataclasses import replace
 from checkpointd.cluster.local import volumes
 from checkpointd.daemon import host_config
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED
+from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.requests import PairState, PlanConversion
 from checkpointd.ha.store import OwnershipStore
@@ -25,7 +27,7 @@ from checkpointd.util.check_result import CheckResult, Verdict, failed, refused
 from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import CheckpointdError, RefusedError, problem_of
+from checkpointd.util.errors import CheckpointdError, OwnershipError, RefusedError, problem_of
 from checkpointd.util.problem import Problem
 
 
@@ -36,6 +38,7 @@ class _RefusedError(Exception):
 def plan(
     hypervisor: Hypervisor,
     info: DomainInfo,
+    record: Ownership,
     request: PlanConversion,
     cpus: Mapping[str, CpuPolicy],
     environment: Mapping[str, str],
@@ -61,6 +64,13 @@ def plan(
         return Conversion(None, refusals=(*refusals, failure))
     if planned.info and not (planned.info.disks or planned.info.is_virtio):  # only the hotplug script disables them
         remaining += (each for each in refusals if each.code == "persistent-grants")
+    if planned.info and planned.restarts:  # the start gate would apply these rules only after the shutdown
+        probes = start_gate.probe_paths(hypervisor.volume_paths(planned.info))
+        probes = [replace(each, evidence=INTACT if each.disk in info.disks else MODIFIED) for each in probes]
+        if problem := start_rules.may_start(record, start_rules.StartAttempt("", probes), None):
+            message = f"The disks of {info.name} have changed since it was last protected, so it would not boot again."
+            hint = f"Shut it down, and edit its file by hand. {problem.hint}"
+            remaining.append(refused("start gate", problem.code, message, hint, OwnershipError))
     return replace(planned, refusals=tuple(remaining))
 
 

@@ -935,9 +935,10 @@ class LocalHost:
             raise DomainBusyError("An earlier `protect --restart` is still restarting the guest. Retry afterwards.")
         try:
             info = self.describe_guest(request.uuid)
-            if self.records.load(info.uuid).arbiter is ArbiterKind.CLUSTER:
+            if (record := self.records.load(info.uuid)).arbiter is ArbiterKind.CLUSTER:
                 raise DomainBusyError(f"{info.name} is in the cluster, or is just leaving it. Retry.")
-            yield info, admission.plan(self.hypervisor, info, request, cpus, os.environ | variables(self._common))
+            environment = os.environ | variables(self._common)
+            yield info, admission.plan(self.hypervisor, info, record, request, cpus, environment)
         finally:
             lock.release()
 

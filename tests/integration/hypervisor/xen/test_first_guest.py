@@ -128,6 +128,29 @@ def test_guest_of_the_cluster_is_converted_after_unprotect(cluster: Hosts) -> No
     assert not b.json("protect", "web", "--restart", "--virtio")["changed"]
 
 
+@guest(READY)
+def test_guest_that_the_start_gate_would_refuse_is_not_shut_down(cluster: Hosts) -> None:
+    """It was protected before, and has since run without the hotplug script."""
+    a, _ = cluster
+    a.run("protect", "web", "--restart")
+    a.run("unprotect", "web", "--purge")
+    a.run("xl", "destroy", "web")
+    ready = a.config.read_text()
+    a.config.write_text(ready.replace(",script=block-checkpointd", ""))
+    a.boot()
+    with a.volume.open("r+b") as volume:
+        volume.write(b"data")
+    for line in ("check web", "protect web --restart --dry-run", "protect web --restart"):
+        code, output = call(a, line)
+        assert (code != 0, "`checkpointd disk accept web`" in output, a.domid) == (True, True, 2), output
+
+    a.run("xl", "destroy", "web")
+    a.run("disk", "accept", "web")
+    a.config.write_text(ready)
+    a.boot()
+    assert "web is protected by b" in a.run("protect", "web")
+
+
 @guest(PVH)
 def test_guest_is_sampled_as_it_is_and_converted_to_virtio_once_it_is_prepared(cluster: Hosts) -> None:
     a, _ = cluster

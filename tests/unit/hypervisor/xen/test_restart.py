@@ -10,6 +10,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from checkpointd.cluster.local import admission
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.requests import PlanConversion
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen import restart
@@ -60,6 +61,6 @@ def test_persistent_grants_that_a_restart_would_keep_are_refused_before_it(
     grants = refused("disk", "persistent-grants", "Disk xvdb uses persistent grants.", "Disable them.")
     monkeypatch.setattr(admission, "gather_local", lambda _: (SimpleNamespace(domain=None), None))
     monkeypatch.setattr(admission, "run_checks", lambda _: [grants])
-    hypervisor = Mock(plan_conversion=Mock(return_value=Conversion(new, restarts=True)))
-    planned = admission.plan(hypervisor, PVH, PlanConversion(UUID, (), virtio=False), {}, {})
+    hypervisor = Mock(plan_conversion=Mock(return_value=Conversion(new, restarts=True)), volume_paths=lambda _: {})
+    planned = admission.plan(hypervisor, PVH, Ownership(UUID), PlanConversion(UUID, (), virtio=False), {}, {})
     assert planned.refusals == (grants,) * remains
