@@ -73,6 +73,8 @@ def plan(
             cpu = replace(cpu, features=(0,), leaves=(0,) * len(cpu.leaves), arch_caps=0)  # only the vendor matters now
         new = hypervisor.redefine(info, Edit(xl_config=conversion.edit(text, settings))).info
         new = new.requiring(cpu, new.emulator, host_cpu=info.host_cpu)
+    else:
+        settings |= _unstored(info, text)
     changes = [f"{path}: set {name} = {value}" for name, value in settings.items() if value]
     if removed := [name for name, value in settings.items() if not value]:
         changes.append(f"{path}: remove {', '.join(removed)}")
@@ -82,6 +84,19 @@ def plan(
         changes.append(f"{path}: only restart the guest")
     text = conversion.edit(text, settings) if settings else ""
     return Conversion(new, tuple(changes), restart, str(path), text, _advice(info.name, running))
+
+
+def _unstored(info: DomainInfo, text: str) -> conversion.Settings:
+    """Return the settings with which the guest runs, if an agent has restarted it and has failed before store()."""
+    running = info.restore_config
+    with suppress(HypervisorError, KeyError):  # a guest that needs no restart needs no valid file
+        parsed = config_diff.with_macs_of(running, config_file.parse(text, info.uuid))
+        config = json.loads(parsed)
+        settings = conversion.needed(text, config, virtio=is_virtio(json.loads(running)) and not is_virtio(config))
+        edited = config_file.parse(conversion.edit(text, settings), info.uuid)
+        if config_diff.differences(running, parsed) and not config_diff.differences(running, edited):
+            return settings
+    return {}
 
 
 def _first_sector(config: Mapping[str, Any]) -> bytes:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
+from deploy.demos.cluster_rig import wait_ready
 from tests.integration.hypervisor.xen.test_commands import Hosts, cluster, etcd  # noqa: F401 (fixtures)
 from tests.support.fakes.xen_host import cpus
 from tests.support.fakes.xen_host.cpus import NEWER, OLDER
@@ -212,6 +213,25 @@ def test_agent_completes_the_restart_of_an_interrupted_command(cluster: Hosts) -
     a.toolstack.send_packet(2)
     assert "web is protected by b" in b.run("protect", "web", "--restart")
     assert (a.domid, autostart(a).is_symlink()) == (2, False)
+
+
+@pytest.mark.parametrize("option", ["", "--virtio"])
+@guest(PV)
+def test_repetition_updates_the_file_after_the_agent_has_failed_in_the_restart(cluster: Hosts, option: str) -> None:
+    a, b = cluster
+    a.volume.write_bytes(b"prepare-virtio".ljust(510) + b"\x55\xaa" + a.volume.read_bytes()[512:])
+    (a.directory / f"{(kind := 'hvm' if option else 'pvh')}-hangs").touch()
+    command = b.start("protect", *f"protect web --restart {option}".split())
+    until(lambda: a.xen.host_runs(2) == 1, "the new domain")
+    agent = a.running("agent")
+    assert agent
+    agent.kill()
+    assert "repeat this command" in " ".join(b.finish(command, b.command_limit).stdout.split())
+    a.power_on()
+    wait_ready(a, b)
+    assert "web is protected by b" in call(b, f"protect web --restart {option}")[1]
+    assert (a.domid, a.config.with_suffix(".cfg.orig").read_text()) == (2, PV)
+    assert [text for text in (f'type = "{kind}"', "script=block-checkpointd") if text not in a.config.read_text()] == []
 
 
 def moved_away(path: Path) -> Callable[[], object]:
