@@ -266,6 +266,7 @@ REFUSED: dict[str, Files] = {
     | {"../state/ids": "/dev/xvda1 UUID=s\n/dev/xvda2 UUID=r\n/dev/xvdb UUID=s\n"},
     "mount table has /dev/xvda1": CLOUD | {"../state/ids": "/dev/xvda1 UUID=r\n/dev/xvdb1 UUID=r\n"},
     "lvm.conf": INSTALLER | {"etc/lvm/lvm.conf": 'devices {\n\tfilter = [ "a|/dev/xvd.*|", "r|.*|" ]\n}\n'},
+    "mdadm.conf": INSTALLER | {"etc/mdadm/mdadm.conf": "DEVICE /dev/disk/by-id/ata-QEMU*\n"},
     "netplan/1.yaml": CLOUD | {"etc/netplan/1.yaml": "network:\n  ethernets:\n    lan:\n      match: {driver: vif}\n"},
     "lan.network": INSTALLER | {"etc/systemd/network/lan.network": "[Match]\nPath=xen-vif-0\n"},
     "update_initramfs=yes": PYGRUB | {"etc/initramfs-tools/update-initramfs.conf": "update_initramfs=no\n"},
@@ -286,6 +287,20 @@ def test_refusal_changes_nothing(create: Create, message: str) -> None:
     original = guest.files()
     assert message in guest.prepare(code=1)
     assert (guest.files(), guest.commands()) == (original, [])
+
+
+def test_lists_of_disks_with_both_names_are_accepted(create: Create) -> None:
+    lvm = 'filter = [ "a|/dev/xvd.*|", "a|/dev/sd.*|", "r|.*|" ]\n'
+    create(INSTALLER | {"etc/lvm/lvm.conf": lvm, "etc/mdadm/mdadm.conf": "DEVICE /dev/xvd* /dev/sd*\n"}).prepare()
+
+
+def test_failed_repetition_removes_the_mark(create: Create) -> None:
+    (guest := create(INSTALLER)).prepare()
+    (guest.root / "etc/default/grub.d/zzz.cfg").write_text("GRUB_CMDLINE_LINUX=\n")
+    guest.prepare("--dry-run")
+    assert is_prepared(guest.files()["dev/xvda"].encode())
+    assert "NOT prepared" in guest.prepare(code=1)
+    assert guest.files()["dev/xvda"] == SECTOR
 
 
 def test_all_refusals_are_reported_at_once(create: Create) -> None:
