@@ -26,7 +26,7 @@ _ASSIGNMENT: Final = re.compile(
 _BOOT: Final = ("kernel", "ramdisk", "extra", "cmdline", "root", "bootloader", "bootloader_args")
 _NOT_VIRTIO: Final = (
     *("builder", "pvshim", "bios", "firmware", "hdtype", "device_model_args", "device_model_args_hvm"),
-    *("vfb", "stdvga", "videoram", "sdl", "spice", "soundhw", "usb", "usbdevice"),  # they would cause full epochs
+    *("vfb", "stdvga", "videoram", "sdl", "spice", "soundhw", "usb", "usbdevice", "usbversion"),  # cause full epochs
 )
 _VIRTIO: Final = {
     "type": '"hvm"',

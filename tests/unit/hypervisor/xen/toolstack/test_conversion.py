@@ -70,9 +70,10 @@ def test_disk_that_cannot_be_replicated_is_not_declared_raw(changes: dict[str, A
 
 def test_virtio_guest_gets_names_and_models_that_reach_qemu() -> None:
     text = f"builder='hvm'\nusbdevice='tablet'\nvif=['mac={MAC}, model=e1000,type=ioemu']\ndisk=['a', 'b', 'c']"
+    text += "\nusbversion=2"
     parsed = config("hvm", disk("hda"), disk("xvde"), disk("xvdb", readwrite=0))
     values = conversion.values_in(converted(text, parsed, virtio=True))
-    assert not {"builder", "usbdevice"} & values.keys()
+    assert not {"builder", "usbdevice", "usbversion"} & values.keys()
     assert values["vif"] == f"[ 'mac={MAC},model=virtio-net' ]"
     assert [each.split(",")[1] for each in json.loads(values["disk"])] == ["vdev=hda", "vdev=sde", "vdev=sdb"]
 
