@@ -167,7 +167,7 @@ def main(argv: list[str] | None = None) -> int:
     args = parser.parse_args(argv)
     try:
         word, reason = run(args.host, args.address, args.timeout)
-    except (OSError, HTTPException, subprocess.CalledProcessError) as error:
+    except (OSError, HTTPException, json.JSONDecodeError, subprocess.CalledProcessError) as error:
         needs = f"ssh to the host, and a protected guest that replies on TCP ports {NUMBER_PORT} and {LOG_PORT}"
         word, reason = "INCONCLUSIVE", f"The test needs {needs}: {error}"
     print(f"{word}: {reason}")

@@ -122,6 +122,11 @@ def test_blocked_port_of_the_log_ends_the_test_before_the_power_cut(
     assert f"and {client.LOG_PORT}" in capsys.readouterr().out
 
 
+def test_login_script_that_prints_text_is_no_fault_of_the_guest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "checkpointd", lambda *_: "Welcome\n{}")
+    assert client.main(["alpha", "127.0.0.1"]) == client.EXIT_CODES["INCONCLUSIVE"]
+
+
 def test_failed_drill_fails_even_if_another_passes(scene: Scene) -> None:
     scene.events = [DRILL | {"state": "failed"}, *ALL]
     assert scene.run() == 1
