@@ -88,7 +88,8 @@ def first_guest(site: Site) -> None:
     a.run(from_guide("protect web --restart"), "web is protected by b")
     site.served_by(a, booted=True)
     assert (kind, domain_of(a)) == ("pv", (domid + 1, "pvh"))
-    assert a.run(f"test ! -L {AUTOSTART}; xl -N create -q {FILE} >/dev/null; cat {FILE}.orig") == PV
+    a.run(f"test ! -L {AUTOSTART}; xl -N create -q {FILE} >/dev/null")
+    assert a.run(f"cat {FILE}.orig") == PV
     site.guest("swapon /dev/xvda1")
     fail_over(site, a, site.b)
 
