@@ -144,3 +144,12 @@ def test_suspend_advice_does_not_flap_at_its_limit_or_after_a_stall() -> None:
     stats = PrimaryStats(Mock(), 1)
     phases = (20, 4, 8), (3, 900, 901), (30, 6, 8), (60, 4, 8), (120, 2, 8)
     assert [after_pauses(stats, *each) for each in phases] == [False, False, True, True, False]
+
+
+@pytest.mark.parametrize(("to_copy", "shown"), [(99, 99), (101, 100)])
+def test_disk_resync_has_at_most_the_size_of_the_disks_left(to_copy: int, shown: int) -> None:
+    stats = PrimaryStats(Mock(), 1, disk_bytes=100)
+    stats.disks(to_copy)
+    disks = stats.add_to(PrimaryStatus(uuid="u", state=PrimaryState.SYNCING, since=0)).disks
+    assert disks
+    assert disks.out_of_sync_bytes == shown

@@ -163,6 +163,14 @@ def test_sync_completes_soon_after_the_load_ends() -> None:
     host.protect(within_s=30 + 64 * MIB / host.link)
 
 
+def test_sync_completes_if_the_shortest_run_overfills_an_arena() -> None:
+    """The round trip makes each wait for the last parts long enough to let the guest run."""
+    guest = Guest(Load(4 * MIB, 1e12), 16 * MIB, arena=2 * MIB, request_ns=2 * MS, think_ns=200 * MS)
+    host = Host([guest], 100 * MEGABIT, 600 * MS)
+    host.protect(within_s=60)
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
 def test_guest_that_only_a_throttle_shows_to_be_too_busy_is_rarely_stalled() -> None:
     """No sample of the running guest has the pages that each resume dirties."""
     guest = client_of(Load(64 * MIB, 2e6), 96 * MIB)
