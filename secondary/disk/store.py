@@ -124,7 +124,7 @@ class DiskStore:
         self._journal = Journal(journal, mark, self._backlog.time_flush)
         self._volumes = ReplicaVolumes(volumes, self._wrote)
         self._spill_log = SpillLog(spill_file, volumes)
-        self._undo_log = UndoLog(undo_file, volumes)
+        self._undo_log = UndoLog(undo_file, volumes, progressed)
         # The locks are taken in this order. An ack waits for the second, so the volumes are never used under it.
         self._files = threading.Lock()  # held while the volumes or the undo log are used
         self._log = threading.RLock()  # held while the journal or the overlay log is used

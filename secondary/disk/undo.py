@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.journal_superblock import BLOCK, UndoEnd
@@ -41,11 +41,11 @@ class UndoLostError(Exception):
 class UndoLog:
     """The undo log of one guest. Only one thread at a time may use it."""
 
-    def __init__(self, file: LogFile, volumes: Mapping[str, File]) -> None:
-        """`volumes` has the volume of each disk."""
+    def __init__(self, file: LogFile, volumes: Mapping[str, File], progressed: Callable[[], object]) -> None:
+        """`volumes` has the volume of each disk. save() calls `progressed` after each MiB or less."""
         self.file = file
         self.end = UndoEnd()  # of the records that are on stable storage
-        self._volumes = volumes
+        self._volumes, self._progressed = volumes, progressed
         self._disks = sorted(volumes)
         self._logged: dict[tuple[str, int], int] = {}  # by disk and MiB, a bit for each sector; least recent first
 
@@ -58,6 +58,7 @@ class UndoLog:
         for disk, offset, data in writes.runs():
             for extent in self._overwritten(disk, offset, data):
                 previous.add(disk, extent)
+            self._progressed()
             if _size_of(previous) >= _RECORD:
                 end, previous = self._append(end, previous), WriteSet()
         if previous.count:

@@ -47,12 +47,12 @@ class Secondary:
         self.volume.write_bytes(bytes(SIZE))
         self.limit = 4 * SIZE
         self.epoch = 0
+        self.progressed = Mock()
         self.disks = self._process()
 
     def _process(self) -> GuestDisks:
-        return GuestDisks(
-            UUID, self.directory, AREA, Budget(1 << 30), lambda _: {"xvda": self.volume}, undo_limit=self.limit
-        )
+        arguments = UUID, self.directory, AREA, Budget(1 << 30), lambda _: {"xvda": self.volume}
+        return GuestDisks(*arguments, undo_limit=self.limit, progressed=self.progressed)
 
     def restart(self) -> None:
         self.disks.close()
@@ -187,6 +187,23 @@ def test_recover_after_crashes_in_the_resync_and_the_rollback_restores_the_epoch
             secondary.recover()
     assert secondary.recover().consistent
     assert secondary.contains(OLD)
+
+
+def test_each_read_for_the_undo_log_counts_as_progress(secondary: Secondary, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A slow volume needs longer than --ack-timeout to read all that a resync has buffered."""
+    secondary.protect()
+    scattered = [written(0, at, noise(1, 4096), secondary.epoch) for at in range(0, SIZE, 8192)]
+    steps: dict[tuple[int, int], int] = {}
+    read = DirectFile.read
+
+    def counted(file: DirectFile, offset: int, length: int) -> bytes:
+        steps.setdefault((offset, length), secondary.progressed.call_count)
+        return read(file, offset, length)
+
+    secondary.disks.admit(secondary.epoch, scattered, (), None, IN_SYNC, final=False, no_replica=True)
+    monkeypatch.setattr(DirectFile, "read", counted)
+    assert secondary.disks.sync()
+    assert len({steps[at, 4096] for at in range(0, SIZE, 8192)}) == len(scattered)
 
 
 def test_undo_log_after_a_complete_resync_takes_no_space(secondary: Secondary) -> None:
