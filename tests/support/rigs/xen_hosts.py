@@ -58,6 +58,7 @@ _VALUES = itertools.count(0x5EED0001)
 _DIRECTORIES = (
     *("libs", "dev", "nodes/local/domain/0/backend", "var/lib/xen", "var/log/xen", "proc/self/fd", "usr/libexec"),
     *("sys/class/net/eth0", "sys/class/net/xenbr0/bridge", "sys/module/dm_mirror", "sys/module/nbd", "etc/xen/scripts"),
+    "var/run/xen",
 )
 _FILES = {
     **dict.fromkeys(("domains", "events", "web.img", "usr/share/seabios/bios.bin"), ""),

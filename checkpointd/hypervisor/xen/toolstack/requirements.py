@@ -202,7 +202,7 @@ def _device_model(fields: Fields) -> Iterator[Requirement]:
         yield Requirement(f"user {user}", lambda _: _is_user(str(user)))
     elif _is_on(build.get("dm_restrict")):
         yield Requirement(f"user {' or '.join(_RESTRICTED_USERS)}", lambda _: any(map(_is_user, _RESTRICTED_USERS)))
-    yield _directory("/var/log/xen")
+    yield from map(_directory, ("/var/log/xen", "/var/run/xen"))
     for display in [hvm] if _is_hvm(fields) else fields.get("vfbs", ()):
         yield from _display(display)
     for serial in map(str, filter(None, [hvm.get("serial"), *hvm.get("serial_list", ())])):

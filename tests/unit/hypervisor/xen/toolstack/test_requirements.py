@@ -36,7 +36,7 @@ PROGRAMS = {
 }
 FILES = {
     **dict.fromkeys(("dev/vg/web", "dev/vg/db", "srv/xen/debian.iso", "usr/share/seabios/bios.bin"), ""),
-    **dict.fromkeys(("var/log/xen/xl.log", "var/lib/xen/xenstored"), ""),
+    **dict.fromkeys(("var/log/xen/xl.log", "var/lib/xen/xenstored", "var/run/xen/domid-history"), ""),
     **{f"sys/class/net/{name}/flags": "0x1003\n" for name in ("br0", "xenbr0", "eth0")},
     **{f"sys/class/net/{name}/bridge/stp_state": "0\n" for name in ("br0", "xenbr0")},
     MODULES: "".join(f"kernel/{name}.ko:\n" for name in ("xen-blkback", "xen-netback", "tun", "dm-mod", "loop")),
@@ -82,6 +82,7 @@ def test_complete_host_has_nothing_missing_or_unknown(host: Path, name: str) -> 
         ("hvm", "usr/libexec", QEMU),
         ("hvm", "usr/share/seabios", "the firmware seabios"),
         ("hvm", "var/log", "writable directory /var/log/xen"),
+        ("hvm", "var/run", "writable directory /var/run/xen"),
         ("pvh", "var/log", "writable directory /var/log/xen"),
         ("pvh", "var/lib", "4 MiB of writable space in /var/lib/xen"),
     ],
