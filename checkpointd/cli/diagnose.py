@@ -152,7 +152,7 @@ def collect_secrets(host: HostPaths) -> None:
     for path in host.state_dir.glob("keys/own.key"):
         with suppress(OSError):
             host.secrets.add(*re.findall(r"^secret (\S+)", path.read_text(errors="replace"), re.MULTILINE))
-    with suppress(OSError, ValueError):
+    with suppress(OSError, ValueError, RecursionError):
         configuration(host)
     for process in registry.elsewhere():
         with suppress(OSError):

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.daemon import options, paths
-from checkpointd.daemon.config import AgentOptions, PrimaryOptions, SecondaryOptions
+from checkpointd.daemon.config import AgentOptions, CommonOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.options import OptionsT
 from checkpointd.util import atomic
 from checkpointd.util.errors import StateError, UsageError
@@ -31,8 +31,14 @@ def read_valid(file: Path | None = None, guests: Mapping[str, Mapping[str, str]]
     file, errors = file or paths.config_file(), options.OptionErrors()
     text = options.read_text(file, errors) if file else ""
     errors.fields.add("guest")  # the command line selects it
-    for role in (PrimaryOptions, SecondaryOptions, AgentOptions):
-        options.parse(role, file, text, (), errors)
+    try:
+        roles = PrimaryOptions, SecondaryOptions, AgentOptions
+        found = [options.parse(role, file, text, (), errors) for role in roles]
+        used = {each.hypervisor for each in found if isinstance(each, CommonOptions)}
+        if "embedded" in used and len(used) > 1:  # on a Xen host, that daemon would find no guest
+            errors.add(str(_named(file)), 'set hypervisor = "embedded" in [primary] and [secondary], or in neither')
+    except (ValueError, RecursionError):  # the limits of Python
+        errors.add(str(_named(file)), "a number is too long, or a value is nested too deeply")
     errors.raise_if_any()
     for name, flags in (guests or {}).items():
         given = [options.OptionValue("", key.replace("-", "_"), value) for key, value in flags.items()]
@@ -112,7 +118,7 @@ def configured(key: str, file: Path | None = None) -> dict[str, Any]:
         if (text := _last_valid(file)) is None:  # no daemon has run with this file
             text = options.read_text(file, errors)
         errors.raise_if_any()
-        with suppress(tomllib.TOMLDecodeError):
+        with suppress(ValueError, RecursionError):
             return paths.values_of(tomllib.loads(text if key in text else ""), key)
         raise
 

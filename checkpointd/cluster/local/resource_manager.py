@@ -205,6 +205,7 @@ class LocalHost:
         else:
             self._secondary_defaults = {"peer-timeout": PEER_TIMEOUT}
         secondary = self._secondary_configuration()
+        self._common["hypervisor"] = secondary.hypervisor  # the agent's, even if the file changes
         self._allow = UnsafeOptions.of_host(secondary)
         self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, self._allow)
         self.records = self.hypervisor.records(state_dir)

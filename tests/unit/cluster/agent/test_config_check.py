@@ -56,6 +56,14 @@ def ack_timeout() -> float:
         ('[secondary]\nsync-rate = "50MB/s"', "50MB/s"),
         ('[primary]\nack-timeout = "2s"', "with the options of web"),
         ('[primary]\nguest = "web"', "specify the guest only once"),
+        ('[primary]\nhypervisor = "embedded"', "or in neither"),
+        ('[secondary]\nhypervisor = "embedded"', "or in neither"),
+        pytest.param("[primary]\nx = " + 5000 * "[", "too deeply", id="brackets"),
+        pytest.param("[primary]\ninterval" + 2000 * ".x" + " = 1", "too deeply", id="tables"),
+        pytest.param("[primary]\nx = " + 5000 * "1", "too long", id="digits"),
+        pytest.param("[primary]\ninterval = 0x" + 5000 * "f", "too long", id="hexadecimal digits"),
+        pytest.param(f'[primary]\ninterval = "{5000 * "1"}s"', "is invalid", id="digits of a duration"),
+        pytest.param(f'[secondary]\nsync-rate = "{400 * "1"}MiB"', "is invalid", id="digits of a size"),
     ],
 )
 def test_invalid_file_is_reported_and_never_kept(owner: Owner, tmp_path: Path, text: str, fault: str) -> None:
@@ -65,6 +73,14 @@ def test_invalid_file_is_reported_and_never_kept(owner: Owner, tmp_path: Path, t
         assert (warning.startswith(f"On a: {tmp_path}"), fault in warning, ack_timeout()) == (True, True, 7)
     LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=replace(B, address="127.0.0.1"))  # a restart of the agent
     assert check(owner, VALID) == ""
+
+
+def test_changed_hypervisor_does_not_reach_the_daemons_of_a_running_agent(owner: Owner, tmp_path: Path) -> None:
+    assert check(owner, VALID) == ""
+    host = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=replace(B, address="127.0.0.1"))
+    assert check(owner, '[primary]\nhypervisor = "embedded"\n[secondary]\nhypervisor = "embedded"') == ""
+    primary = host_config.load(PrimaryOptions, Namespace(uuid=UUID), os.environ | variables(host._engine_options()))
+    assert primary.hypervisor == host._secondary_configuration().hypervisor == "auto"
 
 
 def test_file_cannot_give_a_primary_the_options_that_a_cluster_refuses(owner: Owner, tmp_path: Path) -> None:
