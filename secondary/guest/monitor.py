@@ -168,7 +168,7 @@ class FailoverMonitor:
 
     def _check_host(self, info: DomainInfo) -> HostChecked:
         try:
-            fence, host = self._fencer.test_fence(), self._readiness.problem(info)
+            fence, host = self._fencer.test_fence(), self._readiness.problem(info, strict=True)
         except Exception as error:  # a bug in the check must not end the protection of any guest
             log.exception("The failover readiness check failed unexpectedly. Replication continues. %s", BUG_HINT)
             text = f"The failover readiness check failed unexpectedly: {error!r}."
@@ -177,7 +177,7 @@ class FailoverMonitor:
 
     def _check_switchover(self, info: DomainInfo) -> SwitchoverChecked:
         try:
-            problem = self.storage_stall() or self._worker.problem() or self._readiness.problem(info)
+            problem = self.storage_stall() or self._worker.problem() or self._readiness.problem(info, strict=True)
         except Exception as error:  # the check changes nothing, so only the switchover fails
             problem = problems.internal_error(error)
             log.exception("The switchover is declined. %s", problem)

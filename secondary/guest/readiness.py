@@ -25,7 +25,7 @@ from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY, PER_PFN, availabl
 from checkpointd.native import checksums
 from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.replica import spill
-from checkpointd.util.check_result import MIB, CheckResult, first_refusal, mib, ok, refused, unknown, warning
+from checkpointd.util.check_result import MIB, CheckResult, Verdict, first_refusal, mib, ok, refused, unknown, warning
 from checkpointd.util.cpu_policy import CpuPolicy, cpuid_setting
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError, RefusedError, problem_of
@@ -329,14 +329,18 @@ class ReadinessCheck:
                 facts = replace(facts, obstacle=problem_of(error))
         return list(assess(guest, facts, colo=colo))
 
-    def problem(self, guest: DomainInfo) -> Problem | None:
-        """Return the first refusal among the results(). Logs the first lack of space for spill files."""
+    def problem(self, guest: DomainInfo, *, strict: bool = False) -> Problem | None:
+        """Return the first refusal among the results(), or else, if `strict`, the first that is unknown. Logs the first
+        lack of space for spill files.
+        """
         results = self.results(guest)
         for each in results:
             if each.code == "peer-spill-space-low" and not self._spill_warning_logged:
                 self._spill_warning_logged = True
                 log.warning("%s %s", each.message, each.hint)
-        return first_refusal(results)
+        unknowns = (each for each in results if strict and each.verdict is Verdict.UNKNOWN)
+        problems = (Problem("readiness-check-failed", each.message, each.hint) for each in unknowns)
+        return first_refusal(results) or next(problems, None)
 
     def problem_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Problem | None:
         """Return the first refusal among the results_without_blocking()."""

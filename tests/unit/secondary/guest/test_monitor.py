@@ -27,7 +27,7 @@ class Host:
         self.now_ns = 0
         self.events: list[HostChecked] = []
         host, fencer = Mock(clock=lambda: self.now_ns), Mock(test_fence=lambda: None)
-        host.readiness.problem = lambda info: self.check()
+        host.readiness.problem = lambda info, **_: self.check()
         worker = Mock(problem=lambda: None)
         self.monitor = FailoverMonitor("uuid", host, fencer, worker, Mock(events=Mock(put=self.events.append)))
 

@@ -14,6 +14,8 @@ from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.hypervisor.capacity import pvh_mapping_cost
+from checkpointd.hypervisor.xen.inspection import cpu_policy
+from checkpointd.secondary.guest.monitor import FailoverMonitor
 from checkpointd.secondary.guest.readiness import HostFacts, ReadinessCheck, assess, drill_shortage
 from checkpointd.util.check_result import MIB, Verdict, first_refusal
 from checkpointd.util.cpu_policy import CpuPolicy
@@ -201,6 +203,22 @@ def test_check_probes_volumes_and_directories(xen: Mock, tmp_path: Path) -> None
     assert code(disk_journal=1 << 60) == "no-journal-space"
     xen.volumes.side_effect = HypervisorError("There is no /dev/vg/web.")
     assert code() == "disks-unusable"
+
+
+@pytest.mark.parametrize(
+    ("guest_cpu", "guest_qemu", "host_cpu", "host_qemu"),
+    [(CPU, "7.2", CPU, ""), (CPU, "", CPU, "7.2"), (CPU, "7.2", CpuPolicy(), "7.2"), (CpuPolicy(), "7.2", CPU, "7.2")],
+)
+def test_unknown_cpu_or_qemu_is_not_ready_but_refuses_no_session_or_boot(
+    xen: Mock, guest_cpu: CpuPolicy, guest_qemu: str, host_cpu: CpuPolicy, host_qemu: str
+) -> None:
+    xen.capacity.return_value, xen.emulator_version.return_value = replace(CAPACITY, cpu=host_cpu), host_qemu
+    guest, check = GUEST.requiring(guest_cpu, guest_qemu), ReadinessCheck(HOST.options, xen, list)
+    fencer, worker = Mock(test_fence=lambda: None), Mock(problem=lambda: None, disks=Mock(stall=""))
+    monitor = FailoverMonitor(UUID, Mock(readiness=check), fencer, worker, Mock())
+    for checked in (monitor._check_host(guest), monitor._check_switchover(guest)):
+        assert "does not report" in str(checked.problem)
+    assert (check.problem_without_blocking(guest), check.problem(guest.for_boot())) == (None, None)
 
 
 def test_check_without_blocking_runs_no_probe(xen: Mock, tmp_path: Path) -> None:
