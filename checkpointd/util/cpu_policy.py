@@ -61,9 +61,10 @@ class CpuPolicy:
     vendor: int = 0  # ebx of leaf 0
     arch_caps: int = 0  # MSR_ARCH_CAPABILITIES: mostly the flaws that the CPU does not have
     model: int = 0  # eax of leaf 1: the family, the model and the stepping
+    address_bits: int = 0  # of a physical address; a restore silently lowers a guest's to that of the host
 
     def __str__(self) -> str:
-        groups = self.features, self.leaves, self.native, (self.vendor, self.arch_caps, self.model)
+        groups = self.features, self.leaves, self.native, (self.vendor, self.arch_caps, self.model, self.address_bits)
         return "/".join(":".join(f"{word:x}" for word in group) for group in groups)
 
     @classmethod
@@ -71,8 +72,8 @@ class CpuPolicy:
         """Return the policy for a result of str(), or an empty one for any other text."""
         with suppress(ValueError):
             groups = (tuple(int(word, 16) for word in re.findall("[0-9a-f]{1,16}", each)) for each in text.split("/"))
-            features, leaves, native, (vendor, arch_caps, model) = groups
-            return cls(features, leaves, native, vendor, arch_caps, model)
+            features, leaves, native, (vendor, arch_caps, model, address_bits) = groups
+            return cls(features, leaves, native, vendor, arch_caps, model, address_bits=address_bits)
         return cls()
 
     def fits(self, host: CpuPolicy) -> bool:

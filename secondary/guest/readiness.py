@@ -43,6 +43,7 @@ PER_DOMAIN: Final = 4 * MIB
 MEMORY_PER_PFN: Final = 12
 # Bytes of checksums for each page: the replica's, and the pre-copy buffer's, which may cover every page in a resync.
 PER_PAGE: Final = 2 * checksums.SIZE
+EMULATOR_MEMORY: Final = 32 * MIB  # of dom0; an estimate of the least with which xl and QEMU start
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +118,9 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     # A Xen guest is started in a complete replica as it is. An embedded guest makes it grow, as does `configure`.
     is_startable = bool(capacity.xen and own and own.committed_epoch is not None and ram <= own.reserved_bytes)
     if needed > free and not is_startable:
+        return _refused("memory", Problem("insufficient-memory", message, "Add memory there."))
+    if guest.emulator is not None and capacity.memory_free < EMULATOR_MEMORY:
+        message = f"The secondary's dom0 has less than {mib(EMULATOR_MEMORY)} available, so QEMU may fail to start."
         return _refused("memory", Problem("insufficient-memory", message, "Add memory there."))
 
     if capacity.xen:
@@ -253,6 +257,10 @@ def check_cpu(guest: DomainInfo, host: CpuPolicy, others: Sequence[CpuPolicy]) -
     if cpu.vendor != host.vendor:
         message = "The secondary's CPU is from another vendor than the guest's, so the guest cannot resume on it."
         return _refused("CPU", Problem("cpu-features-missing", message, "Use hosts with CPUs from one vendor."))
+    if host.address_bits and guest.nr_pfns * PAGE_SIZE > 1 << host.address_bits:
+        message = f"The secondary's CPU cannot address the guest's memory above {1 << host.address_bits >> 30} GiB."
+        hint = "Use another standby, or restart the guest with less memory."
+        return _refused("CPU", Problem("cpu-features-missing", message, hint))
     if cpu.fits(host):
         return ok("peer CPU", "The secondary supports all of the guest's CPU features.")
     count = sum(bits.bit_count() for bits in cpu.missing_on(host).values())

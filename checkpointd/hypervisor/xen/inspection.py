@@ -286,4 +286,5 @@ def cpu_policy(leaves: Mapping[tuple[int, int], Mapping[str, int]], arch_caps: i
         return leaves.get((leaf, subleaf), {}).get(register, 0)
 
     features, limits = (tuple(word(*place) for place in places) for places in (WORDS, LIMITS))
-    return CpuPolicy(features, limits, vendor=word(0, 0, "b"), arch_caps=arch_caps, model=word(1, 0, "a"))
+    vendor, model, bits = word(0, 0, "b"), word(1, 0, "a"), word(0x80000008, 0, "a") & 0xFF
+    return CpuPolicy(features, limits, vendor=vendor, arch_caps=arch_caps, model=model, address_bits=bits)

@@ -19,7 +19,7 @@ from checkpointd.secondary.guest.monitor import FailoverMonitor
 from checkpointd.secondary.guest.readiness import HostFacts, ReadinessCheck, assess, drill_shortage
 from checkpointd.util.check_result import MIB, Verdict, first_refusal
 from checkpointd.util.cpu_policy import CpuPolicy
-from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import MAX_PAGES, DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError
 
 GIB, RAM = 1024 * MIB, 160 * MIB
@@ -183,6 +183,22 @@ def test_newer_cpu_passes_and_unreported_cpu_is_unknown() -> None:
     assert codes(cpu=CpuPolicy((0xFFFFFFFF, 0xFFFFFFFF, 1), (0x16, 2, 0x80000021))) == []
     assert codes(cpu=replace(CPU, features=())) == codes(cpu=replace(CPU, leaves=())) == ["cpu-unknown"]
     assert codes(GUEST.requiring(CpuPolicy(), None)) == ["cpu-unknown"]
+
+
+@pytest.mark.parametrize(("gib", "expected"), [(64, []), (65, ["cpu-features-missing"])])
+def test_narrower_physical_addresses_are_refused_only_if_the_guest_exceeds_them(gib: int, expected: list[str]) -> None:
+    def cpu(bits: int) -> CpuPolicy:
+        return CpuPolicy.parse(str(cpu_policy({(0x80000008, 0): {"a": 0x3000 | bits}}, 0)))
+
+    config = {**GUEST.config, MAX_PAGES: 64 * GIB // PAGE_SIZE}  # it has ballooned down
+    guest = replace(GUEST, nr_pfns=gib * GIB // PAGE_SIZE, config=config).requiring(cpu(46), None)
+    assert (codes(guest, cpu=cpu(36)), codes(guest, cpu=cpu(39))) == (expected, [])
+
+
+@pytest.mark.parametrize(("free", "expected"), [(32 * MIB, "peer-memory-tight"), (31 * MIB, "insufficient-memory")])
+def test_complete_replica_of_an_hvm_guest_needs_memory_for_qemu(free: int, expected: str) -> None:
+    hvm, host = GUEST.requiring(CPU, "7.2"), with_replica(UUID, RAM, epoch=1)
+    assert codes(hvm, host, memory_free=free, domains={UUID: RAM}) == [expected]
 
 
 @pytest.fixture
