@@ -62,6 +62,8 @@ def plan(
         if remaining != refusals:  # their hints advise a restart by hand
             failure = replace(failure, hint="Correct this first: `protect --restart` may then make the other changes.")
         return Conversion(None, refusals=(*refusals, failure))
+    if planned.refusals:  # its definition may be incomplete
+        return replace(planned, refusals=(*remaining, *planned.refusals))
     if planned.info and not (planned.info.disks or planned.info.is_virtio):  # only the hotplug script disables them
         remaining += (each for each in refusals if each.code == "persistent-grants")
     if planned.info and planned.restarts:  # the start gate would apply these rules only after the shutdown

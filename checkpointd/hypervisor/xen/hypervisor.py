@@ -321,7 +321,7 @@ class XenHypervisor:
     def plan_conversion(
         self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
     ) -> Conversion:
-        return restarts.plan(self, info, cpus, restart=restart, virtio=virtio)
+        return restarts.plan(self, info, cpus, self._allow.lists, restart=restart, virtio=virtio)
 
     def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
         def interfaces(domid: int) -> list[str]:

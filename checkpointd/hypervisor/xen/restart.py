@@ -12,19 +12,28 @@ import logging
 import os
 import shlex
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from checkpointd.devices.block import dm
-from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+from checkpointd.hypervisor.base import AllowLists, DomainInfo, Hypervisor
 from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
 from checkpointd.hypervisor.xen.core.lib import lib
 from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
-from checkpointd.hypervisor.xen.toolstack import autostart, config_diff, config_file, conversion, lifecycle
+from checkpointd.hypervisor.xen.toolstack import (
+    autostart,
+    config_diff,
+    config_file,
+    conversion,
+    lifecycle,
+    permissions,
+    requirements,
+)
 from checkpointd.util import atomic
+from checkpointd.util.check_result import CheckResult, failed
 from checkpointd.util.cpu_policy import CpuPolicy, cpuid_setting
 from checkpointd.util.definition import Conversion, Edit
 from checkpointd.util.errors import HypervisorError, StateError, UnsupportedGuestError, UsageError
@@ -33,6 +42,7 @@ from checkpointd.util.fs import open_fd, text_or_empty
 log = logging.getLogger(__name__)
 
 INTERFACES: Final = Path("/sys/class/net")
+_IMAGES: Final = "/srv/xen"  # in the default storage-paths
 POLL: Final = 0.25  # s
 # s for the shutdown of the running guest: systemd's own limit. A request cannot be withdrawn, so a guest that ends
 # after this time stays down.
@@ -41,7 +51,13 @@ GRACE: Final = 60.0  # s for the shutdown of a guest that has not come up. It ma
 
 
 def plan(
-    hypervisor: Hypervisor, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+    hypervisor: Hypervisor,
+    info: DomainInfo,
+    cpus: Sequence[CpuPolicy],
+    allowed: AllowLists,
+    *,
+    restart: bool,
+    virtio: bool,
 ) -> Conversion:
     """See Hypervisor.plan_conversion()."""
     running, file = json.loads(info.restore_config), config_file.find(info)
@@ -58,7 +74,8 @@ def plan(
         raise UsageError(f"{path} is stored in {auto}. Make it a regular file, and {auto} a separate directory.")
     settings: conversion.Settings = {} if "uuid" in conversion.values_in(text) else {"uuid": f'"{info.uuid}"'}
     edits: tuple[str, ...] = ()
-    if restart:
+    refusals: list[CheckResult] = []
+    if restart := restart or bool(permissions.denied_settings(info.restore_config, allowed)):
         parsed = config_diff.with_macs_of(info.restore_config, config_file.parse(text, info.uuid))
         config, edits = json.loads(parsed), config_diff.differences(info.restore_config, parsed)
         if converts := virtio and not is_virtio(config):
@@ -71,7 +88,8 @@ def plan(
         if not all(cpu.fits(host) for host in cpus if host.vendor == cpu.vendor):
             settings["cpuid"] = cpuid_setting(cpu, (info.host_cpu, *cpus), parsed).removeprefix("cpuid=")
             cpu = replace(cpu, features=(0,), leaves=(0,) * len(cpu.leaves), arch_caps=0)  # only the vendor matters now
-        new = hypervisor.redefine(info, Edit(xl_config=conversion.edit(text, settings))).info
+        new, refusals = _redefine(hypervisor, info, conversion.edit(text, settings), path, allowed)
+        refusals += _missing_boot_files(info, path)
         new = new.requiring(cpu, new.emulator, host_cpu=info.host_cpu)
     else:
         settings |= _unstored(info, text)
@@ -83,7 +101,50 @@ def plan(
     if restart and not changes:
         changes.append(f"{path}: only restart the guest")
     text = conversion.edit(text, settings) if settings else ""
-    return Conversion(new, tuple(changes), restart, str(path), text, _advice(info.name, running))
+    return Conversion(
+        new, tuple(changes), restart, str(path), text, _advice(info.name, running), refusals=tuple(refusals)
+    )
+
+
+def _redefine(
+    hypervisor: Hypervisor, info: DomainInfo, text: str, path: Path, allowed: AllowLists
+) -> tuple[DomainInfo, list[CheckResult]]:
+    """Return the guest of a file. If this host denies some settings, return it without them, and with the refusal. So
+    the standbys can still check the rest.
+    """
+    try:
+        return hypervisor.redefine(info, Edit(xl_config=text)).info, []
+    except UnsupportedGuestError:
+        raise
+    except HypervisorError as error:
+        config = config_file.parse(text, info.uuid)
+        omitted: conversion.Settings = {each.name: None for each in permissions.denied_settings(config, allowed)}
+        hint = f"The standbys check the guest without `{'`, `'.join(omitted)}`."
+        if omitted.keys() & {"kernel", "ramdisk"} and _IMAGES in allowed.storage:
+            build, target = json.loads(config)["b_info"], f"{_IMAGES}/{info.name}"
+            files = {name: build[name] for name in ("kernel", "ramdisk") if build.get(name)}
+            lines = " and ".join(f'`{name} = "{target}/{Path(file).name}"`' for name, file in files.items())
+            copy = shlex.join(["install", "-D", "-m600", "-t", target, *files.values()])
+            hint = (
+                f"Copies of the boot files need no permission. If they contain no key of dom0, run `{copy}`, and for "
+                f"each other host `tar -cP {shlex.quote(target)} | ssh HOST tar -xP`. Then set {lines} in {path}. "
+                f"{hint}"
+            )
+        if "kernel" in omitted:
+            omitted["bootloader"] = '"pygrub"'  # xl requires one of the two
+        with suppress(HypervisorError):
+            new = hypervisor.redefine(info, Edit(xl_config=conversion.edit(text, omitted))).info
+            return new, [replace(failed("configuration", error), hint=hint)]
+        raise
+
+
+def _missing_boot_files(info: DomainInfo, path: Path) -> Iterator[CheckResult]:
+    build, name = json.loads(info.restore_config)["b_info"], shlex.quote(info.name)
+    for file in requirements.missing(info.restore_config):
+        if file in (build.get("kernel"), build.get("ramdisk")):
+            message = f"{file} is missing, so {info.name} could not be booted as it was after a failed restart."
+            hint = f"Restore it, or first run `xl shutdown -ww {name} && xl create {shlex.quote(str(path))}`."
+            yield replace(failed("boot files", HypervisorError(message)), hint=hint)
 
 
 def _unstored(info: DomainInfo, text: str) -> conversion.Settings:

@@ -124,6 +124,11 @@ def require_volumes(paths: Iterable[Path], allowed: AllowLists) -> None:
     _require(_settings_in([*map(str, paths)], "disks", "pdev_path"), allowed, resolve=True)
 
 
+def denied_settings(config: str, allowed: AllowLists) -> list[Setting]:
+    """Return the settings for which require_allowed() refuses a valid `config`."""
+    return [each for each in privileged_settings(config) if _objection(each, allowed, resolve=True)]
+
+
 def _require(settings: Iterable[Setting], allowed: AllowLists, *, resolve: bool) -> None:
     denied = {each: why for each in settings if (why := _objection(each, allowed, resolve=resolve))}
     if not denied:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -37,6 +39,8 @@ vif         = [ 'mac=00:16:3e:00:00:01,bridge=xenbr0' ]
 """
 PVH = f"type = 'pvh'\n{PV.replace(PV_GRUB, PVH_GRUB)}"
 READY = PVH.replace(f"file:{VOLUME},xvda,w", f"format=raw,vdev=xvda,script=block-checkpointd,target={VOLUME}")
+BOOT_FILES = "boot/vmlinuz-6.1", "boot/initrd.img-6.1"  # of dom0; xen-tools passes them by default
+OF_DOM0 = "'/{}'\nramdisk     = '/{}'".format(*BOOT_FILES)
 
 
 @pytest.fixture
@@ -45,8 +49,9 @@ def hosts(request: pytest.FixtureRequest, short_tmp_path: Path) -> Iterator[Host
     text, cpu = request.param
     with XenHost(short_tmp_path / "a", "pvh", 1) as a, XenHost(short_tmp_path / "b", "pvh", 50, cpu) as b:
         for host in (a, b):
-            (grub := host.directory / PVH_GRUB.lstrip("/")).parent.mkdir(parents=True)
-            grub.touch()
+            for name in (PV_GRUB.lstrip("/"), PVH_GRUB.lstrip("/"), *BOOT_FILES):
+                (file := host.directory / name).parent.mkdir(parents=True, exist_ok=True)
+                file.touch()
         a.config = a.directory / "etc/xen/web.cfg"
         a.config.write_text(text)
         autostart(a).parent.mkdir()
@@ -115,6 +120,53 @@ def test_check_lists_all_changes_and_one_restart_makes_them(cluster: Hosts) -> N
     assert a.config.with_suffix(".cfg.orig").read_text() == PV
     assert "differs from the definition" not in call(a, "status")[1]
     assert not b.json("protect", "web", "--restart")["changed"]
+
+
+@pytest.mark.parametrize(
+    "hosts",
+    [(PV.replace(f"'{PV_GRUB}'", OF_DOM0), NEWER), (READY.replace(f"'{PVH_GRUB}'", OF_DOM0), NEWER)],
+    indirect=True,
+    ids=["PV", "ready"],
+)
+def test_initramfs_of_dom0_is_refused_with_all_changes_and_its_copy_needs_one_restart(cluster: Hosts) -> None:
+    a, b = cluster
+    repair = FAULTS["bridge xenbr0"](b)
+    code, check = call(a, "check web")
+    expected = ("'ramdisk=/boot/initrd.img-6.1' is not allowed", "set uuid", "auto/web.cfg: remove", "bridge xenbr0")
+    assert (code != 0, [text for text in expected if text not in check]) == (True, []), check
+    repair()
+    code, output = call(a, "protect web --restart")
+    assert (code != 0, expected[0] in output, a.domid) == (True, True, 1), output
+
+    (copy,) = re.findall(r"`(install .*?)`", check)
+    for host in cluster:
+        subprocess.run(copy.replace(" /", f" {host.directory}/").split(), check=True)
+    settings = dict(re.findall(r'`(kernel|ramdisk) = (".*?")`', check))
+    a.config.write_text(
+        re.sub(r"(kernel|ramdisk) +=.*", lambda it: f"{it[1]} = {settings[it[1]]}", a.config.read_text())
+    )
+    for name in BOOT_FILES:  # the old configuration needs both
+        repair = moved_away(a.directory / name)
+        code, output = call(a, "protect web --restart")
+        assert (code != 0, f"/{name} is missing" in output, a.domid) == (True, True, 1), output
+        repair()
+    assert "web is protected by b" in a.run("protect", "web", "--restart")
+    build = a.toolstack.listing(a.domid)[0]["config"]["b_info"]
+    assert (a.domid, build["kernel"], build["ramdisk"]) == (
+        2,
+        "/srv/xen/web/vmlinuz-6.1",
+        "/srv/xen/web/initrd.img-6.1",
+    )
+
+
+@guest(PV.replace(VOLUME, VOLUME.replace("/web.img", "/./web.img")))
+def test_disk_outside_the_storage_paths_is_refused_with_all_changes(cluster: Hosts) -> None:
+    a, _ = cluster
+    code, check = call(a, "check web")
+    expected = ("`storage-paths = ", 'set type = "pvh"', "script=block-checkpointd", "b accepts", "without `disk`")
+    assert (code != 0, [text for text in expected if text not in check]) == (True, []), check
+    assert "persistent" not in check
+    assert (call(a, "protect web --restart")[0] != 0, a.domid) == (True, 1)
 
 
 @guest(READY)

@@ -203,6 +203,7 @@ def parse(text: str) -> str:
         **{f"c_info/{key}": given[key] for key in ("name", "uuid", "type")},
         **{f"b_info/{key}_memkb": int(given["memory"]) << 10 for key in ("max", "target")},
         **({"b_info/kernel": given["kernel"], "b_info/bootloader": None} if "kernel" in given else {}),
+        **({"b_info/ramdisk": given["ramdisk"]} if "ramdisk" in given else {}),
         "b_info/max_vcpus": int(given["vcpus"]),
         "b_info/cpuid": {"cpuid": [*map(cpus.parse_mask, given["cpuid"])], "msr": []} if "cpuid" in given else {},
         "b_info/avail_vcpus": [*range(int(given["vcpus"]))],

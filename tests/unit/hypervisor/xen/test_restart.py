@@ -12,7 +12,7 @@ import pytest
 from checkpointd.cluster.local import admission
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.requests import PlanConversion
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.base import AllowLists, DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen import restart
 from checkpointd.hypervisor.xen.toolstack import config_file, lifecycle
 from checkpointd.util.check_result import refused
@@ -47,7 +47,7 @@ def test_only_file_is_not_removed_as_an_autostart(tmp_path: Path, monkeypatch: p
     (tmp_path / "auto").mkdir(exist_ok=True)
     (tmp_path / "auto/web.cfg").write_text("name = 'web'\n")
     with pytest.raises(UsageError, match="separate directory"):
-        restart.plan(Mock(), PVH, [], restart=False, virtio=False)
+        restart.plan(Mock(), PVH, [], AllowLists(), restart=False, virtio=False)
 
 
 @pytest.mark.parametrize(
