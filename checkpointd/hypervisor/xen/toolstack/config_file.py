@@ -135,7 +135,9 @@ def parse(text: str, uuid: str) -> str:
         file.flush()
         output = xl.run("xl", "-N", "create", "-q", file.name, timeout=xl.TIMEOUT)
     try:
-        return json.dumps(json.loads(output[output.index("{") :]))  # xl prints some warnings to stdout
+        config = json.loads(output[output.index("{") :])  # xl prints some warnings to stdout
+        config["b_info"].setdefault("max_memkb", 32 << 10)  # libxl's default, for a file without `memory`
+        return json.dumps(config)
     except ValueError as error:
         raise HypervisorError(
             'xl has not printed the configuration as JSON. Remove output_format="sxp" from /etc/xen/xl.conf.'

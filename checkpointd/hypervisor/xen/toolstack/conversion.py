@@ -72,7 +72,8 @@ def needed(text: str, config: Mapping[str, Any], *, virtio: bool) -> Settings:
         settings |= dict.fromkeys((*_BOOT, *_NOT_VIRTIO)) | _VIRTIO
     elif config["c_info"]["type"] == "pv":
         settings |= {"type": '"pvh"', "builder": None}
-    if not virtio and (loader := pvh_boot_loader(config)):
+    has_shim = given.get("pvshim", "0").strip("'\"") != "0"  # not in `config` while the type is PV
+    if not (virtio or has_shim) and (loader := pvh_boot_loader(config)):
         with_pygrub: Settings = {**dict.fromkeys(_BOOT), "bootloader": '"pygrub"'}
         settings |= with_pygrub if loader == "pygrub" else {"kernel": f'"{loader}"', "firmware": None}
     if build.get("target_memkb", build["max_memkb"]) == build["max_memkb"]:

@@ -18,7 +18,7 @@ from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import AllowLists, Capacity, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.toolstack import config_diff, config_file, requirements, xl
+from checkpointd.hypervisor.xen.toolstack import config_diff, config_file, conversion, requirements, xl
 from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError
@@ -154,3 +154,10 @@ def test_edited_file_of_guest_is_reported(owner: Owner, text: str, belongs: bool
     assert config_file.edited([owner.info]) == {}
     del owner.parsed["nics"]
     assert ("vif 0: removed (guests)" in str(config_file.edited([owner.info]).get(UUID))) == belongs
+
+
+def test_file_without_memory_has_the_default_of_libxl(owner: Owner) -> None:
+    for name in ("max_memkb", "target_memkb"):
+        del owner.parsed["b_info"][name]
+    assert owner.redefine().info.ram_pages == 32 << 8
+    assert "maxmem" not in conversion.needed("", json.loads(config_file.parse("", UUID)), virtio=False)

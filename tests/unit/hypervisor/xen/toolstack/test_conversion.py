@@ -101,6 +101,13 @@ def test_shim_keeps_the_grub_for_pv() -> None:
     assert not eligibility.problems(xl.XlConfig.of(xl_config("pvh", changes)))
 
 
+@pytest.mark.parametrize(("value", "keeps"), [("1", True), ("'1'", True), ("0", False), ('"0"', False)])
+def test_shim_in_the_file_of_a_pv_guest_keeps_the_grub_for_pv(value: str, *, keeps: bool) -> None:
+    """xl ignores the setting until the type is PVH."""
+    parsed = config("pv", kernel="/usr/lib/grub-xen/grub-x86_64-xen.bin")
+    assert ("kernel" not in conversion.needed(f"pvshim = {value}", parsed, virtio=False)) == keeps
+
+
 @pytest.mark.parametrize(
     ("parsed", "sector", "obstacle"),
     [
