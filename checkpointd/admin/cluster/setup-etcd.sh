@@ -231,6 +231,9 @@ elif ! [ -e "$bundle/token" ]; then
         "--in-place-of NAME, with the name of the lost member."
 fi
 
+umask 022
+mkdir -p "$config" "$units"
+touch "$units/checkpointd.conf" # for a repetition, because is_in_use cannot query a stopped member
 systemctl stop etcd
 if [ -n "$backup" ]; then
     [ ! -e "$data" ] || mv "$data" "$(mktemp -d "$data.old.XXXXXX")"
@@ -244,8 +247,6 @@ case $(etcd --version) in
 *) log_filter='LogFilterPatterns=~ignoring common name in gRPC-gateway' ;; # needs systemd 253, as in Debian 13
 esac
 
-umask 022
-mkdir -p "$config" "$units"
 install_certificates
 cat >"$config/etcdctl.env" <<END
 export ETCDCTL_ENDPOINTS=$(setting ADVERTISE_CLIENT_URLS)

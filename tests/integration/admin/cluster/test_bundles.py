@@ -418,6 +418,19 @@ def test_setup_replaces_default_member_only_if_empty(machines: Machines, etcdctl
     assert (machines.directory / "a/var/lib/etcd/default").exists()
 
 
+@pytest.mark.parametrize("step", ["stop", "daemon-reload", "enable"])
+def test_setup_continues_after_it_has_stopped_the_default_member(machines: Machines, step: str) -> None:
+    machines.certificates("a")
+    (machines.directory / "a/var/lib/etcd/default").mkdir(parents=True)
+    (machines.directory / "bin/etcdctl").write_text('#!/bin/sh\n[ ! -e "$DESTDIR/stopped" ]\n')
+    (machines.directory / "bin/etcdctl").chmod(0o755)
+    script = '#!/bin/sh\ntouch "$DESTDIR/stopped"\n'
+    script += '[ "$1" != start ] || mkdir -p "$DESTDIR/var/lib/etcd/checkpointd/member/wal"\n'
+    for end, code in ((f'[ "$1" != {step} ]\n', 1), ("", 0)):
+        (machines.directory / "bin/systemctl").write_text(script + end)
+        assert machines.setup("a").returncode == code
+
+
 @pytest.mark.parametrize("arguments", ["a=host", "a=0.0.0.0", "a=::1 a=::2", "a=::1 b=::1", "ca=::1", "../a=::1", "a"])
 def test_certificates_with_bad_input_writes_nothing(machines: Machines, arguments: str) -> None:
     assert machines.certificates("", *arguments.split()) == 2
