@@ -126,6 +126,12 @@ def verdict(fault: str, events: list[dict[str, Any]]) -> tuple[str, str]:
     }
     if missing := [name for name, found in evidence.items() if not found]:
         return "INCONCLUSIVE", f"The history of this test has no {' and no '.join(missing)}. Repeat the test."
+    # The other host's events may be missing. A failover to it then shows as a return without a preceding handover.
+    failovers = [event for event in events if (event["role"], event["code"]) == ("agent", "failover")]
+    own = [event for event in events if event["host"] == failovers[-1]["host"]]
+    returns = sum(event["role"] == "agent" and event["code"] in ("failover", "switchover") for event in own)
+    if len(failovers) > 1 or returns > sum(event["state"] == "handed-over" for event in own):
+        return "INCONCLUSIVE", "The guest has failed over more than once. Find the cause in `checkpointd history`."
     return "PASSED", "The connection, every reply, the memory and the disk have survived."
 
 

@@ -17,9 +17,9 @@ from deploy.hardware_test import client
 from tests.support.harness.processes import TIMEOUT
 
 # tests/integration/hypervisor/xen/test_commands.py passes the real events to the client.
-SWITCHOVER = {"role": "primary", "state": "handed-over", "code": None}
-DRILL = {"role": "drill", "state": "passed", "code": None}
-FAILOVER = {"role": "agent", "state": "term 4", "code": "failover"}
+SWITCHOVER = {"role": "primary", "state": "handed-over", "code": None, "host": "alpha"}
+DRILL = {"role": "drill", "state": "passed", "code": None, "host": "beta"}
+FAILOVER = {"role": "agent", "state": "term 4", "code": "failover", "host": "alpha"}
 ALL: list[dict[str, Any]] = [SWITCHOVER, DRILL, FAILOVER]
 TICK = "tick 17 uptime 23.41 checked OK ops 5003 mem_kb 131072 churn 0 echo 0 disk 0\n"
 STORED = "stored 17 written 5003 read 1200 OK\n"
@@ -107,6 +107,21 @@ def test_guest_that_survives_all_events_passes(scene: Scene, capsys: pytest.Capt
 def test_event_from_before_the_test_is_no_evidence(scene: Scene, missing: dict[str, Any]) -> None:
     scene.earlier, scene.events = [missing], [event for event in ALL if event != missing]
     assert scene.run() == client.EXIT_CODES["INCONCLUSIVE"]
+
+
+@pytest.mark.parametrize("hosts", [{"alpha"}, {"alpha", "beta"}], ids=["beta-off", "beta-back"])
+@pytest.mark.parametrize("moves", ["SF", "SSSF", "SFSF", "SFFF", "FFSF", "FSSF", "SSFF"])
+def test_only_one_failover_passes(moves: str, hosts: set[str]) -> None:
+    """The guest starts on alpha, and changes its host by each switchover (S) and failover (F)."""
+    events: list[dict[str, Any]] = []
+    for term, move in enumerate(moves):
+        old, new = ("beta", "alpha") if term % 2 else ("alpha", "beta")
+        events += [SWITCHOVER | {"host": old}] * (move == "S")
+        events.append(
+            FAILOVER | {"host": new, "state": f"term {term}"} | ({"code": "switchover"} if move == "S" else {})
+        )
+    word, _ = client.verdict("", [DRILL, *(each for each in events if each["host"] in hosts)])
+    assert word == ("PASSED" if moves.count("F") == 1 else "INCONCLUSIVE")
 
 
 def test_unreachable_host_is_no_evidence(scene: Scene) -> None:
