@@ -16,6 +16,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import OptionsStatus
 from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha.containment import SourceCopy
+from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.check_result import CheckResult
@@ -238,6 +239,7 @@ class PairState:
     term: int = 0  # the cluster's first term must be higher
     managed: bool = False  # this host has not completed an earlier `unprotect`
     obstacle: Problem | None = None  # why the cluster cannot take this host for the guest's only owner
+    lineage: Lineage | None = None  # of this host's copy
 
 
 @dataclass(frozen=True)
@@ -318,6 +320,7 @@ class CheckStandby(Request[list[CheckResult]]):
     spec: GuestSpec
     owner: Host
     sparse: Mapping[str, int]
+    source: Lineage | None = None  # the owner's PairState.lineage, which must contain the host's copy
     timeout = TOOLSTACK_TIMEOUT
 
 

@@ -161,8 +161,9 @@ class Operations(Procedure):
         if changes or planned.restarts:
             self._output.line("\n  ".join([f"Changes on {owner.name}:", *planned.changes]))
             self._output.data["changes"] = list(planned.changes)
-        if changes or planned.restarts or self._output.dry_run:
-            self._admit(survey, spec, owner, wanted, trial=True)
+        chosen = wanted
+        if changes or planned.restarts or self._output.dry_run or term > 1:  # after a term, a host may have a copy
+            chosen = self._admit(survey, spec, owner, wanted, trial=True)
         if planned.restarts and not restart:
             raise UnsupportedGuestError(f"The changes need a restart of {info.name}. {UNCHANGED} Add --restart.")
         self._output.plan(f"{'restart and ' * planned.restarts}protect {info.name}, which runs on {owner.name}")
@@ -170,7 +171,7 @@ class Operations(Procedure):
             self._convert(new, restart.timeout_ns)
             with continuing(f"{info.name} keeps running with the changes above, and without an autostart."):
                 return self._add(self._begin(), info.uuid, wanted, options, None)
-        standby, old = self._admit(survey, spec, owner, wanted), survey.state.guests.get(info.uuid)
+        standby, old = self._admit(survey, spec, owner, chosen), survey.state.guests.get(info.uuid)
         guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
 

@@ -114,11 +114,13 @@ class Procedure:
         has removed them again.
         """
         sparse = self._client.rpc.call(owner, requests.SparseDisks(spec.info)) if spec.info.disks else {}
+        source = self._client.rpc.call(owner, requests.ReadPairState(spec.info.uuid)).lineage if trial else None
         refusals = []
         for host in [wanted] if wanted else survey.candidates(owner.id, spec.info.uuid):
             try:
                 if trial:
-                    self.trials[host.name] = self._client.rpc.call(host, requests.CheckStandby(spec, owner, sparse))
+                    request = requests.CheckStandby(spec, owner, sparse, source)
+                    self.trials[host.name] = self._client.rpc.call(host, request)
                     problems = [first_refusal([each]) for each in self.trials[host.name]]
                 else:
                     problems = [self._client.rpc.call(host, requests.PrepareStandby(spec, owner, sparse))]

@@ -50,8 +50,8 @@ class BlockingHandlers:
             requests.PrepareStandby: lambda spec, owner, sparse: local.prepare_standby(
                 spec, owner, sparse, [*self._cpus().values()]
             ),
-            requests.CheckStandby: lambda spec, owner, sparse: local.check_standby(
-                spec, owner, sparse, [*self._cpus().values()]
+            requests.CheckStandby: lambda spec, owner, sparse, source=None: local.check_standby(
+                spec, owner, sparse, source, [*self._cpus().values()]
             ),
             requests.PlanConversion: lambda **plan: local.plan_conversion(
                 requests.PlanConversion(**plan), self._cpus()

@@ -16,14 +16,15 @@ from checkpointd.daemon import host_config
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED
 from checkpointd.ha import start_gate, start_rules
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.ownership import Copy, Lineage, Ownership
 from checkpointd.ha.requests import PairState, PlanConversion
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.primary.preflight.gather import gather_local
 from checkpointd.primary.preflight.local_checks import ends_with_restart, run_checks
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.readiness import ReadinessCheck, check_cpu
-from checkpointd.util.check_result import CheckResult, Verdict, failed, refused
+from checkpointd.util.check_result import CheckResult, Verdict, failed, first_refusal, refused
 from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import ArbiterKind
@@ -83,11 +84,17 @@ def try_out(
     records: OwnershipStore,
     readiness: ReadinessCheck,
     host: str,
+    *,
+    source: Lineage | None,
 ) -> list[CheckResult]:
-    """Like prepare(), but return the result of each rule, and always undo its work. Raises nothing."""
+    """Like prepare(), but return the result of each rule, and always undo its work. Raises nothing. `source`: also
+    check that this copy may overwrite the one here.
+    """
     try:
         with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
             results = readiness.results(info)
+            if source and not first_refusal(results):
+                OverwriteCheck(records, hypervisor, info.uuid).check(info, source, None)
             raise _RefusedError
     except CheckpointdError as error:
         storage = refused("peer storage", problem_of(error).code, str(error), "", RefusedError)
@@ -116,7 +123,8 @@ def prepare(
 
 def pair_state(record: Ownership) -> PairState:
     """Describe this host's record of a guest that `checkpointd protect` is about to add to the cluster."""
-    return PairState(term=record.term, managed=record.arbiter is ArbiterKind.CLUSTER, obstacle=_obstacle(record))
+    managed = record.arbiter is ArbiterKind.CLUSTER
+    return PairState(term=record.term, managed=managed, obstacle=_obstacle(record), lineage=record.lineage)
 
 
 def _obstacle(record: Ownership) -> Problem | None:

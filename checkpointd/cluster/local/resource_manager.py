@@ -50,7 +50,7 @@ from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha import consent, permits, requests, start_gate
 from checkpointd.ha.containment import SourceCopy
 from checkpointd.ha.handovers import HandoverFile
-from checkpointd.ha.ownership import TRACKED, Copy, Ownership, PeerAddress, boots_from_disks
+from checkpointd.ha.ownership import TRACKED, Copy, Lineage, Ownership, PeerAddress, boots_from_disks
 from checkpointd.ha.position import load_position
 from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.ha.start_rules import StartAttempt
@@ -854,7 +854,12 @@ class LocalHost:
         return None
 
     def check_standby(
-        self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int], other_cpus: Sequence[CpuPolicy]
+        self,
+        spec: GuestSpec,
+        owner: Host,
+        sparse: Mapping[str, int],
+        source: Lineage | None,
+        other_cpus: Sequence[CpuPolicy],
     ) -> list[CheckResult]:
         """Apply the rules of prepare_standby(), and change nothing. Raises CheckpointdError."""
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
@@ -865,8 +870,12 @@ class LocalHost:
         results = [refused("peer", each.code, each.message, each.hint, RefusedError) for each in problems if each]
         if problems[1]:
             return results
+        if spec.learner == self._host.id or self.records.load(info.uuid).is_standby:
+            source = None  # a session has compared the copies, and writes to this one
         with self._preparing:
-            return results + admission.try_out(info, sparse, self.hypervisor, self.records, readiness, self.name)
+            return results + admission.try_out(
+                info, sparse, self.hypervisor, self.records, readiness, self.name, source=source
+            )
 
     def _volumes(self, info: DomainInfo) -> Hashable:
         """Return a value that changes with the guest's volumes, their entries in its record, and any consent."""

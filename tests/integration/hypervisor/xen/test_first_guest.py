@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
+from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
 from deploy.demos.cluster_rig import wait_ready
 from tests.integration.hypervisor.xen.test_commands import Hosts, cluster, etcd  # noqa: F401 (fixtures)
 from tests.support.fakes.xen_host import cpus
@@ -167,6 +167,24 @@ def test_disk_outside_the_storage_paths_is_refused_with_all_changes(cluster: Hos
     assert (code != 0, [text for text in expected if text not in check]) == (True, []), check
     assert "persistent" not in check
     assert (call(a, "protect web --restart")[0] != 0, a.domid) == (True, 1)
+
+
+@guest(READY)
+def test_standby_with_an_unrelated_replica_is_refused_before_any_change(cluster: Hosts) -> None:
+    a, b = cluster
+    a.volume.write_bytes(b"y" * (2 << 20))
+    a.run("protect", "web", "--restart")
+    a.run("unprotect", "web")
+    a.run("check", "web")
+    a.run("xl", "destroy", "web")
+    a.run("disk", "accept", "web")
+    a.boot()
+    for line in ("check web", "protect web --dry-run", "protect web"):
+        code, output = call(a, line)
+        assert (code, "`checkpointd discard web`" in output) == (RefusedError.exit_code, True), output
+    b.run("discard", "web")
+    a.run("check", "web")
+    assert "web is protected by b" in a.run("protect", "web")
 
 
 @guest(READY)

@@ -100,7 +100,7 @@ def test_volume_outside_storage_is_refused_by_every_use(
 ) -> None:
     info = guest(tmp_path / name)
     values = {"info": info, "old": guest(), "new": info, "spec": GuestSpec(info=info), "owner": PEER}
-    values |= {"sparse": {}, "added": {}}
+    values |= {"sparse": {}, "added": {}, "source": None}
     kinds: set[Any] = set(handlers_of(local)) - {requests.CheckColo, requests.Redefine}  # pure; tested below
     described = [kind for kind in kinds if {"DomainInfo", "GuestSpec"} & {each.type for each in fields(kind)}]
     assert requests.PrepareStandby in described
