@@ -68,6 +68,7 @@ def test_stale_disk_is_added_after_the_printed_commands(hosts: list[ClusterHost]
     (info,) = alpha.hypervisor.domains()
     assert count_on(alpha) == 1
     beta.run("drain", "beta")
+    alpha.wait_for(lambda status: not status["guests"][0]["primary"], "the end of replication")
     assert count_on(alpha) == 2
     beta.run("stop", "web")
     volume = alpha.hypervisor.volume_paths(info)["disk"]
