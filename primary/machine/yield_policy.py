@@ -82,7 +82,9 @@ class YieldPolicy:
 
     @property
     def _replica_is_sound(self) -> bool:
-        return self._policy.lossless_failover and not self.peer.storage.failed
+        """If the storage of both hosts is down, no client is served in any case, and the standby's may return first."""
+        is_down_here = self._own_storage_failed or self._storage_waiting
+        return self._policy.lossless_failover and (is_down_here or not self.peer.storage.failed)
 
     def reconfigure(self, policy: PrimaryPolicy) -> None:
         self._policy = policy

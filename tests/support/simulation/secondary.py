@@ -316,8 +316,10 @@ class Secondary(Process):
             with suppress(StateError):
                 self.host.update(Ownership.without_replica)
 
-    def _prepare_write(self, write: ev.RecordWrite) -> None:
+    def _prepare_write(self, write: ev.RecordWrite) -> Iterator[float]:
         if isinstance(write, ev.StoreClaim):
+            while self.host.storage == "hangs":
+                yield TICK
             if self.host.storage != "works":
                 self.post(ev.RecordFailed(write, "The volume cannot be synced.", self.loop.now))
                 return

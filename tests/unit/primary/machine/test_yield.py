@@ -152,11 +152,16 @@ def test_requested_switchover_skips_the_last_checkpoint_only_on_failed_storage(o
     ],
     ids=repr,
 )
-def test_failed_storage_ends_the_replica_only_if_its_storage_has_failed_too(event: e.PrimaryEvent) -> None:
+def test_failed_storage_keeps_the_replica_even_if_its_storage_has_failed_too(event: e.PrimaryEvent) -> None:
     ending = {e.SendInvalidate, e.SendEnd, e.CaptureDisks}  # the last writes precede END
     for peer in (NO_EVIDENCE, NO_NETWORK, NO_STORAGE):
         steps = unfit(NO_STORAGE, peer).handle(event, 100 * DUE)
-        assert bool(ending & set(kinds(steps))) == (peer is NO_STORAGE)
+        assert not ending & set(kinds(steps))
+
+
+def test_error_of_storage_that_has_recovered_ends_a_replica_on_failed_storage() -> None:
+    machine = unfit(FIT, NO_STORAGE)
+    assert e.SendInvalidate in kinds(machine.handle(e.VolumeFailed(CAUSE), 100 * DUE))
 
 
 @pytest.mark.parametrize(
