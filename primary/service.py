@@ -172,6 +172,7 @@ class PrimaryService:
             probe_s=_probe_seconds(options),
             fitness=self._fitness.read,
             storage_responds=self._storage.responds if self._storage else lambda: True,
+            awaits_storage=lambda: self._machine.awaits_storage,
             clock=clock,
         )
         self._comparer: RegionComparer | None = None

@@ -172,7 +172,7 @@ class GuestReport:
     never_ran: bool = False  # the guest has not run here since a failover or switchover made this host the owner
     by_yield: bool = False  # this host's last claim followed the yield of an unfit owner
     up_to_date: bool = False  # as in Ownership
-    position: EpochId | None = None  # of its copy, while it has no domain: see ha/position.py
+    position: EpochId | None = None  # of its copy, unless an engine is advancing it: see ha/position.py
     boots_from_disks: tuple[EpochId, ...] = ()  # in the history of its copy: see ha/ownership.py
     pending_boots: tuple[EpochId, ...] = ()  # the last of those, until the start gate has admitted a domain
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
@@ -184,7 +184,9 @@ class GuestReport:
     device_model_lost: bool = False  # as in LocalGuest
     recent_crashes: int = 0  # on the owner: see RestartPolicy
     output_blocked: bool = False  # the domain's output may be buffered
-    storage_suspect: bool = False  # on an owner that has lost its engine: a test of the volumes has not succeeded
+    storage_suspect: bool = (
+        False  # on a present or former owner without an engine: a test of the volumes has not succeeded
+    )
     engine: EngineReport | None = None
     engine_exit: Failure | None = None  # the last error with which a primary has exited here, however old
     last_failure: Failure | None = None  # on the owner: see Attempts
@@ -206,6 +208,11 @@ class GuestReport:
     def has_lost_guest(self) -> bool:
         """Whether the guest of this owner has ended with its host, so that its last writes are unverified."""
         return self.domain is DomainState.ABSENT and (not self.permitted or self.end is EndReason.HOST_LOST)
+
+    @property
+    def awaits_storage(self) -> bool:
+        """Whether the volumes of this owner or former owner hang or fail, or have returned an error to the guest."""
+        return self.engine.awaits_storage if self.engine else self.storage_suspect
 
     @property
     def is_serving(self) -> bool:

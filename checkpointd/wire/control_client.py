@@ -41,6 +41,7 @@ class ControlLink:
     If the secondary has several addresses, the thread also probes both ports on each, every `probe_s`. The session uses
     one connection at a time, and a change of the link is a reconnect to it.
     `fitness` and `storage_responds` are called for each heartbeat, because the epoch loop may be blocked.
+    `awaits_storage` is called for each HELLO.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class ControlLink:
         on_rtt: Callable[[int], None] | None = None,
         fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE,
         storage_responds: Callable[[], bool] = lambda: False,
+        awaits_storage: Callable[[], bool] = lambda: False,
         probe_s: float = 0.1,
         clock: Callable[[], int] = MONOTONIC,
     ) -> None:
@@ -77,7 +79,7 @@ class ControlLink:
         self._on_rtt = on_rtt
         self._clock = clock
         self._heartbeat_ns = round(heartbeat_s * 1e9)
-        self._session = ControlSession(self._heartbeat_ns, fitness, storage_responds)
+        self._session = ControlSession(self._heartbeat_ns, fitness, storage_responds, awaits_storage)
         self._progress = LoopProgress()
         self._queue: deque[tuple[FromPrimary, Hello]] = deque()  # for the thread to send, each with its session
         self._hello: Hello | None = None  # the last one passed to hello(); the thread may not have sent it yet

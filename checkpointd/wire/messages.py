@@ -206,6 +206,8 @@ class Hello:
     colo: bool = False  # the primary has --mode colo
     network: ClientNetwork = ClientNetwork()
     disks: DiskLineage = field(default_factory=DiskLineage)
+    _: KW_ONLY
+    awaits_storage: bool = False  # as in PrimaryStatus, when this message is sent
     lossless: bool = False  # no --unsafe option lets output or disk writes bypass replication
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long

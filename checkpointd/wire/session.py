@@ -56,9 +56,10 @@ class ControlSession:
         heartbeat_ns: int,
         fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE,
         storage_responds: Callable[[], bool] = lambda: False,
+        awaits_storage: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`fitness` and `storage_responds` return what the next heartbeat reports."""
-        self._fitness, self._storage_responds = fitness, storage_responds
+        """`fitness` and `storage_responds` return what the next heartbeat reports, `awaits_storage` the next HELLO."""
+        self._fitness, self._storage_responds, self._awaits_storage = fitness, storage_responds, awaits_storage
         self._heartbeat_ns = self._period_ns = heartbeat_ns  # the usual time between two heartbeats, and the last
         self._hello: Hello | None = None
         self._hello_at: int | None = None  # when HELLO is due; None: it is answered
@@ -143,7 +144,7 @@ class ControlSession:
         if not self._connected or self._hello is None or self._refused:
             return None
         if self._hello_at is not None and now >= self._hello_at:
-            return replace(self._hello, resume=self._accepted)
+            return replace(self._hello, resume=self._accepted, awaits_storage=self._awaits_storage())
         if now >= self._heartbeat_at:
             round_trip_us = min(self.round_trip_ns // 1000, U32_MAX)
             return Heartbeat(

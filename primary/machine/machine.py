@@ -467,7 +467,9 @@ class PrimaryMachine:
 
     @property
     def awaits_storage(self) -> bool:
-        """Whether this host's volumes may be worse than the replica's, so that the guest must not boot from them."""
+        """Whether this host's volumes may be worse than the replica's, so that the guest must not boot from them. Any
+        thread may read this.
+        """
         return self.awaits_yield and self._yield.storage_suspect
 
     @property

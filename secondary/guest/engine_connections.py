@@ -76,6 +76,7 @@ class Connections:
             stored_term=record.term,
             needs_setup=bool(info.disks) or info.host.is_machine,
             lossless=hello.lossless,
+            awaits_storage=hello.awaits_storage,
             arbiter=hello.arbiter,
             key=peer.key.decode(),
             request=(peer, hello),

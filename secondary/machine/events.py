@@ -67,6 +67,7 @@ class HelloReceived:
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
     needs_setup: bool = False  # of disks or a domain, so the reply has to wait for SessionOpened
     lossless: bool = False  # as in the message
+    awaits_storage: bool = False  # likewise
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
     shortage: Problem | None = None  # this host does not have the memory, the CPU or the Xen for a new replica
     arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's

@@ -295,6 +295,8 @@ class SecondaryMachine(MachineState):
         sender = a.Sender(hello.arbiter, hello.key, hello.term)
         if self.muted or not self.arbiter.admits(self.record, sender, guest_here=hello.guest_here):
             return  # the engine repeats its HELLO
+        if hello.awaits_storage and self.up_to_date.may_be_set and self.session.number is None:
+            return  # any reply would outdate the disks here, which may be the only sound copy
         if hello.storage_stall and self.state is SecondaryState.INVALIDATED and hello.term == self.term:
             self._refuse(hello.session, Problem("storage", hello.storage_stall))  # a session would only block again
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import shutil
 import socket
 from collections.abc import Iterator
@@ -188,23 +189,51 @@ def test_site_failure_with_a_write_in_flight_needs_no_command(rig: ClusterRig, w
     until(lambda: volume(beta, web) == volume(alpha, web), "equal volumes")
 
 
-def test_owner_that_returns_without_its_volume_waits_for_its_standby(rig: ClusterRig, web: DomainInfo) -> None:
+@pytest.mark.parametrize("fault", ["missing", "replaced"])
+def test_owner_that_returns_without_its_volume_waits_for_its_standby(
+    rig: ClusterRig, web: DomainInfo, fault: str
+) -> None:
     alpha, beta = rig.hosts.values()
     path = alpha.hypervisor.volume_paths(web)["disk"]
     for host in (beta, alpha):
         power_off(rig, host)
     move_to_earlier_boot(alpha.directory)
-    path.unlink()
+    path.rename(path.with_suffix(".old"))
+    if fault == "replaced":
+        path.write_bytes(bytes(web.disks["disk"]))
+
+    def term() -> int:
+        return alpha.hypervisor.records(alpha.state_dir).load(web.uuid).term
+
+    before = term()
     alpha.power_on()
     clock = clock_of(alpha, "agent")
 
     def has_waited() -> bool:
         clock.jump()
-        return becomes_true(lambda: "standby keeps the replica" in alpha.logs(), 1.0)
+        return becomes_true(lambda: "standby keeps the replica" in alpha.logs() or term() != before, 1.0)
 
     until(has_waited, "the end of alpha's wait for beta")
+    assert term() == before
     beta.power_on()
     until(beta.hypervisor.domains, "the boot on beta")
+    assert ask(web, "get k") == "old"
+
+
+def test_guest_on_failed_storage_boots_on_a_standby_that_has_rebooted(rig: ClusterRig, web: DomainInfo) -> None:
+    alpha, beta = rig.hosts.values()
+    power_off(rig, beta)
+    os.truncate(alpha.hypervisor.volume_paths(web)["disk"], 0)
+    until(lambda: alpha.status("primary")["awaits_storage"], "the detection of the fault")
+    beta.power_on()
+    clock = clock_of(beta, "agent")
+
+    def has_booted() -> bool:
+        clock.jump()
+        return becomes_true(beta.hypervisor.domains, 1.0)
+
+    until(has_booted, "the boot on beta")
+    until(lambda: not alpha.hypervisor.domains(), "the end of the old domain")
     assert ask(web, "get k") == "old"
 
 

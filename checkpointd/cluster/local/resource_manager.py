@@ -217,6 +217,7 @@ class LocalHost:
             STATUS_TIMEOUT * timeout_factor, wake
         )
         self._volume_tests: Probes[str, bool] = Probes(STATUS_TIMEOUT * timeout_factor, wake)
+        self._intact: set[str] = set()  # guests whose volumes have passed an inspection, which is too slow to repeat
         self._volume_reports = VolumeReports(self.records, timeout_factor, wake)
         self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
         self._copies = final_disks.CopyMonitor(self.records, STATUS_TIMEOUT * timeout_factor, wake, self._now)
@@ -366,7 +367,7 @@ class LocalHost:
             never_ran=record.never_ran,
             by_yield=record.last_yield is not None,
             up_to_date=record.up_to_date,
-            position=load_position(self.records.host_dir, record) if domain.state is DomainState.ABSENT else None,
+            position=load_position(self.records.host_dir, record) if _reports_position(domain.state, engine) else None,
             boots_from_disks=boots_from_disks(record.generations),
             pending_boots=record.pending_boots,
             split_brain=record.conflict,
@@ -375,9 +376,14 @@ class LocalHost:
 
     def _suspect_storage(self, guests: Mapping[str, GuestReport]) -> list[str]:
         """Return the guests whose engine has ended, and whose volumes fail or have not responded yet."""
-        lost = (uuid for uuid, report in guests.items() if _needs_volume_test(report))
-        tests = {uuid: partial(volumes.have_failed, self.records, self._run_dir, uuid) for uuid in lost}
-        return [uuid for uuid, failed in self._volume_tests.run(tests).items() if failed or failed is None]
+        test = partial(volumes.have_failed, self.records, self._run_dir)
+        tested = [uuid for uuid, report in guests.items() if _needs_volume_test(report)]
+        lost = {uuid for uuid in tested if guests[uuid].has_lost_guest}
+        results = self._volume_tests.run(
+            {each: partial(test, each, must_boot=each in lost - self._intact) for each in tested}
+        )
+        self._intact = {uuid for uuid in lost if uuid in self._intact or results[uuid] is False}
+        return [uuid for uuid, failed in results.items() if failed or failed is None]
 
     def _own_record(self, uuid: str) -> Ownership:
         """Load a record. A foreign one is first taken out of its cluster, because its terms have no meaning in this
@@ -1016,11 +1022,19 @@ def _process_of(entry: DaemonEntry) -> HostIdentity:
 
 
 def _needs_volume_test(guest: GuestReport) -> bool:
-    """Return whether this host owns a guest that has no engine, and whose standby may have the only sound copy."""
-    if guest.stored is None or not guest.stored.is_owner or guest.stored.record.standby is None or guest.engine:
+    """Return whether a guest has no engine here, and its standby or its new owner may have the only sound copy."""
+    if guest.stored is None or guest.engine:
         return False
-    must_boot = guest.has_lost_guest and not guest.stored.record.is_stopped
-    return must_boot or guest.output_blocked or guest.domain is DomainState.ENDED
+    if not guest.stored.is_owner:  # it may be relinquished
+        return guest.domain in (DomainState.RUNNING, DomainState.PAUSED)
+    must_boot = guest.domain is DomainState.ABSENT and not guest.stored.record.is_stopped
+    has_standby = guest.stored.record.standby is not None
+    return has_standby and (must_boot or guest.output_blocked or guest.domain is DomainState.ENDED)
+
+
+def _reports_position(domain: DomainState, engine: EngineReport | None) -> bool:
+    """Return whether another host may boot the guest instead. Otherwise the position would change every report."""
+    return domain is DomainState.ABSENT or engine is None or engine.awaits_storage
 
 
 def _stopped_guests(guests: Mapping[str, GuestReport], state: ClusterState) -> dict[str, tuple[str, ...]]:

@@ -15,7 +15,8 @@ from pathlib import Path
 from checkpointd.daemon import paths
 from checkpointd.devices.block import allocation
 from checkpointd.devices.block.sparse import allocated_bytes, is_sparse
-from checkpointd.ha import consent, containment, start_gate
+from checkpointd.devices.block.tracking.write_evidence import Integrity
+from checkpointd.ha import consent, containment, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Copy, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
@@ -226,14 +227,21 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
         )
 
 
-def have_failed(records: OwnershipStore, run_dir: Path, uuid: str) -> bool:
-    """Return whether a volume of a guest that is owned here fails now, or has returned an error to the guest. Blocks
-    while the storage does. A test that cannot run is no failure.
+def have_failed(records: OwnershipStore, run_dir: Path, uuid: str, *, must_boot: bool = False) -> bool:
+    """Return whether a volume of a guest fails now, or has returned an error to the guest. `must_boot`: there is no
+    domain, so a volume that the start gate refuses counts too. Blocks while the storage does. A test that cannot run is
+    no failure.
     """
     from checkpointd.devices.block.capture.nbd_server import NbdServer  # late, because an idle agent needs neither
     from checkpointd.devices.block.tracking.storage_probe import StorageProbe
 
     with suppress(OSError, StateError):
-        used = (each.path for each in records.load(uuid).volumes if each.content is VolumeContent.GUEST)
-        return NbdServer(run_dir, uuid).has_io_error() or any(StorageProbe(each, Path(each)).test() for each in used)
+        record = records.load(uuid)
+        used = {each.disk: Path(each.path) for each in record.volumes if each.content is VolumeContent.GUEST}
+        has_error = NbdServer(run_dir, uuid).has_io_error()
+        if has_error or any(StorageProbe(str(each), each).test() for each in used.values()):
+            return True
+        found = (start_gate.inspected(records, record, each) for each in start_gate.probe_paths(used))
+        if must_boot and not record.is_accepted:
+            return any(start_rules.integrity_of(record, each) is not Integrity.INTACT for each in found)
     return False

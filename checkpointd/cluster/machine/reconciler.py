@@ -54,6 +54,8 @@ HUNG_LIMIT: Final = 10 * SECOND
 PROCESS_LIMIT: Final = 60 * SECOND
 # For a guest without its device model to be handed over. That includes the primary's longest delay before a retry.
 YIELD_LIMIT: Final = 90 * SECOND
+# For an owner's storage to recover, before the guest boots on its standby. Hung storage has failed after half of this.
+STORAGE_LIMIT: Final = 30 * SECOND
 SHUTDOWN_LIMIT: Final = 600 * SECOND  # for a guest to power off; systemd allows each of its services 90 s
 SHUTDOWN_REPEAT: Final = 30 * SECOND  # between two requests for that; a guest that is booting may miss one
 ENGINE_STARTS_MAX: Final = 3  # in one term without reaching protection; then the standby may be the cause
@@ -441,7 +443,7 @@ class _GuestStep:
         return a.Claim(self.uuid, self.record.term)
 
     def _claim_without_memory(self) -> a.Action | None:
-        """Boot the guest from disks that have every confirmed write, once the owner has lost it too."""
+        """Boot the guest from disks that have every confirmed write, once the owner has lost it, or its storage."""
         if not self.local.up_to_date or self.spec.desired is not Desired.RUNNING or self.is_shutting_down:
             return None
         if self.obstacle:
@@ -450,6 +452,8 @@ class _GuestStep:
         # Only the owner can detect a rollback of this host. With etcd, it normally boots the guest after PEER_GRACE.
         limit = PROCESS_LIMIT if self.record.owner in self.view.cluster.heartbeats else PEER_GRACE
         is_lost = owner.has_lost_guest if owner else self._has_lasted("owner unreachable", limit)
+        if owner and owner.awaits_storage:
+            is_lost |= self._has_lasted("owner without storage", STORAGE_LIMIT)
         is_due = is_lost and self.view.local.secondary_ready  # which a won claim needs
         required = None
         if owner:
@@ -639,6 +643,10 @@ class _GuestStep:
         if not self.in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
         has_domain = former is not None and former.domain in (DomainState.RUNNING, DomainState.PAUSED)
+        if former and has_domain and local.pending_boots:  # the claim may be due to that host's storage
+            if former.engine and not self._has_lasted("former owner has an engine", PROCESS_LIMIT):
+                return None  # its agent tests the volumes next
+            has_domain = not former.awaits_storage
         if previous and former and (has_domain or is_ahead(former.position, local.pending_boots)):
             # The last report of a host that has just failed lasts for seconds, and shows an earlier term.
             is_recent = former.stored is not None and former.stored.record == self.record
@@ -894,12 +902,10 @@ class _GuestStep:
 
     def _has_better_copy(self, standby: HostId) -> bool:
         """Return whether the standby may have the only sound copy of a guest that is to run. No timeout ends that."""
-        engine, report = self.local.engine, self._report_of(standby)
-        awaits_storage = engine.awaits_storage if engine else self.local.storage_suspect
-        if not awaits_storage or self.spec.desired is not Desired.RUNNING:
+        if not self.local.awaits_storage or self.spec.desired is not Desired.RUNNING:
             return False
-        may_take_over = report is None or _has_replica(report) or (report.up_to_date and self.local.has_lost_guest)
-        return standby in self.view.cluster.hosts and may_take_over
+        report = self._report_of(standby)
+        return standby in self.view.cluster.hosts and (report is None or _has_replica(report) or report.up_to_date)
 
     def _remove_standby(self, cause: Cause = Cause.STANDBY) -> a.Action | None:
         """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""

@@ -8,7 +8,12 @@ from dataclasses import replace
 from typing import TypeAlias, assert_never
 
 from checkpointd.admin.cluster import forced_stop
-from checkpointd.cluster.local.resource_manager import _REPLICA_STATES, _needs_volume_test, _with_evidence
+from checkpointd.cluster.local.resource_manager import (
+    _REPLICA_STATES,
+    _needs_volume_test,
+    _reports_position,
+    _with_evidence,
+)
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
@@ -249,6 +254,8 @@ class ClusterHost(Host):
             )
 
     def check_boot(self) -> Problem | None:
+        if self.copy_state is CopyState.MODIFIED:
+            return FAULT
         return (
             start_rules.no_permit(self.record)
             if self.record.arbiter is ArbiterKind.CLUSTER and not self._permit
@@ -352,7 +359,7 @@ class ClusterHost(Host):
             by_yield=record.last_yield is not None,
             up_to_date=record.up_to_date,
             problem=self.agent.reconciler.problem(UUID) if self.agent else None,
-            position=self.probe.evidence.position if state is DomainState.ABSENT else None,
+            position=self.probe.evidence.position if _reports_position(state, engine) else None,
             boots_from_disks=boots_from_disks(record.generations),
             pending_boots=record.pending_boots,
             split_brain=record.conflict,
@@ -368,7 +375,8 @@ class ClusterHost(Host):
             copy=self.verify_copy() if record.is_stopped and state is DomainState.ABSENT else None,
             learner=self.learner.report if self.learner else None,
         )
-        if self.storage != "works" and _needs_volume_test(guest):
+        is_modified = domain is None and self.copy_state is CopyState.MODIFIED
+        if (self.storage != "works" or is_modified or (domain and domain.damaged)) and _needs_volume_test(guest):
             guest = replace(guest, storage_suspect=True)
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(

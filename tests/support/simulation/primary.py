@@ -107,6 +107,8 @@ class Engine(Process):
         handed_over = domain.handover if domain.handover and domain.handover.applies_to(before) else None
         if not handed_over:
             host.update(lambda old: start_gate.adopted(old, domain.info, [host.probe]).protected_by(peer, ["xvda"]))
+        if not before.replicated and host.storage == "works":  # otherwise the sync would fail too
+            domain.damaged = False  # as WriteLog.clear_failed()
         if unprotected:
             host.unblock(domain)
         self.host, self.domain, self.term = host, domain, host.record.term
@@ -270,7 +272,7 @@ class Engine(Process):
     def _send_hello_if_due(self) -> None:
         if self._hello_due_ns is not None and self.loop.now >= self._hello_due_ns:
             self._hello_due_ns = self.loop.now + HELLO_RETRY_NS
-            self._send(self._hello)
+            self._send(replace(self._hello, awaits_storage=self.machine.awaits_storage))
 
     def _send(self, message: m.Message | Epoch) -> None:
         self._connection.send(self._hello, message)
