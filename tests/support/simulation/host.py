@@ -125,7 +125,7 @@ class Host(ABC):
         self.storage, self.storage_since_ns = "works", 0  # of the guest's volume; also "hangs" or "fails"
         self.is_slow = False  # the storage works, but a takeover would take too long
         self.is_kept_off = False  # an operator has asserted that with --force
-        self.was_alone_after_rollback = False  # no host could tell it that its copy is an old one
+        self.undetected_rollbacks: set[Host] = set()  # the hosts whose old copies it had no means to detect
 
     def __repr__(self) -> str:
         return self.name

@@ -72,7 +72,7 @@ class Oracles:
                 require(self._world.is_contained(other.domain), f"two copies: the guest runs on {host} and on {other}")
         require(not self.runs_elsewhere, f"two copies: the guest runs on {host} and on the target of its migration")
         self.last_runner = host
-        if memory is not None and not self.is_current(memory) and host.was_alone_after_rollback:
+        if memory is not None and not self.is_current(memory) and host.undetected_rollbacks:
             self.abandoned, self._acknowledged, self.overridden = self._acknowledged, memory, True
             del self.reply_ns[len(memory) :]
         require(self.is_current(memory), f"lost write: {host} runs the guest without an acknowledged write")

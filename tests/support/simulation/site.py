@@ -124,10 +124,12 @@ def _watch_rolled_back(host: ClusterHost, term: int) -> Iterator[None]:
         if host.record.term == term and not host.record.has_claim and absent_ns[host] == world.now:
             alone_ns += round(TICK * SECOND)
         for each in world.hosts:  # an agent's reports are some seconds old
-            each.was_alone_after_rollback = alone_ns >= PEER_GRACE // 2 and world.now - absent_ns[each] < CONTACT_NS
+            each.undetected_rollbacks.discard(host)
+            if alone_ns >= PEER_GRACE // 2 and world.now - absent_ns[each] < CONTACT_NS:
+                each.undetected_rollbacks.add(host)
         yield
     for each in world.hosts:
-        each.was_alone_after_rollback = False
+        each.undetected_rollbacks.discard(host)
 
 
 def resolve_split_brain(world: Cluster) -> None:
