@@ -39,7 +39,12 @@ def outcome(world: World, commands: str) -> tuple[str, list[str]]:
 def test_random_permanent_faults_leave_the_guest_down_only_with_an_excuse(mode: str, schedules: int) -> None:
     outcomes = Counter(explore(mode, seed)[1] for seed in range(schedules))
     assert outcomes["serves"] > schedules // 2
-    assert outcomes[Excuse.OUTDATED.name]
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_standby_without_which_the_owner_has_continued_is_excused(mode: str) -> None:
+    commands = "client idle; wait 1; kill b secondary; drop Epoch; wait 2; storage a fails"
+    assert outcome(MODES[mode].create(0), commands) == (Excuse.OUTDATED.name, [])
 
 
 # The first seed is one that has shown the bug. It only saves time: if it no longer does, the search continues.
@@ -47,14 +52,16 @@ def test_random_permanent_faults_leave_the_guest_down_only_with_an_excuse(mode: 
 @pytest.mark.parametrize(
     ("mode", "plant", "check", "first_seed"),
     [
-        ("cluster", bugs.ignore_the_owners_position, "lost write", 14),
+        ("cluster", bugs.ignore_the_owners_position, "lost write", 82),
         ("cluster", bugs.leave_an_override_unpublished, "output commit|two copies", 5),
-        ("cluster", bugs.retry_a_failing_boot_forever, "liveness", 30),
-        ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 17),
-        ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 72),
-        ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 3),
-        ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 0),
-        ("cluster", bugs.remove_the_standby_when_the_engine_dies, "liveness", 26),
+        ("cluster", bugs.retry_a_failing_boot_forever, "liveness", 0),
+        ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 81),
+        ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 4),
+        ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 11),
+        ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 120),
+        ("cluster", bugs.remove_the_standby_when_the_engine_dies, "liveness", 138),
+        ("cluster", bugs.outdate_the_standby_of_an_owner_without_storage, "liveness", 95),
+        ("cluster", bugs.invalidate_the_replica_while_both_disks_hang, "liveness", 103),
     ],
 )
 def test_planted_bug_is_found_by_random_permanent_faults(
@@ -208,6 +215,11 @@ def test_owner_that_returns_with_failed_storage_leaves_the_guest_to_a_late_stand
     assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
 
 
+def test_owner_that_returns_with_a_modified_volume_leaves_the_guest_to_a_late_standby() -> None:
+    commands = f"{ALL_OFF}; volume a modified; power-on a; power-on c; wait 60; power-on b"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
+
+
 def test_owner_whose_storage_returns_late_boots_without_its_standby() -> None:
     commands = f"{ALL_OFF}; storage a fails; power-on a; power-on c; wait 60; storage a works"
     assert outcome(Cluster(), commands) == ("serves", ["a: guest boots"])
@@ -235,6 +247,61 @@ def test_guest_that_cannot_serve_moves_with_its_memory(mode: str, fault: str, ob
     world.require_survival(25)
 
 
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    "then",
+    [
+        "kill b secondary",
+        "power-off b; wait 20; power-on b",
+        "power-off b; wait 400; power-on b",
+        "kill a engine; kill b secondary",
+        "kill b secondary; wait 5; kill a engine",
+        "guest a crash; kill b secondary",
+        "guest a reboot; kill b secondary",
+        "quorum lost; kill b secondary; wait 60; quorum regained",
+    ],
+)
+def test_guest_on_failed_storage_boots_on_a_standby_that_has_lost_its_replica(fault: str, then: str) -> None:
+    assert outcome(Cluster(), f"wait 3; storage a {fault}; wait 1.5; {then}") == ("serves", ["b: guest boots"])
+
+
+def test_guest_that_has_received_errors_boots_on_a_standby_that_has_lost_its_replica() -> None:
+    commands = "wait 3; power-off b; storage a fails; wait 5; storage a works; power-on b"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
+
+
+@pytest.mark.parametrize("quorum", ["lost", "regained"])
+def test_guest_whose_storage_recovers_keeps_its_memory_beside_a_restarted_secondary(quorum: str) -> None:
+    commands = f"quorum {quorum}; storage a hangs; wait 1.5; kill b secondary; wait 20; storage a works"
+    assert outcome(Cluster(), commands) == ("serves", [])
+
+
+@pytest.mark.parametrize("engine", ["wait 0", "kill a engine"])
+def test_standby_that_was_rolled_back_does_not_boot_beside_a_guest_on_failed_storage(engine: str) -> None:
+    world = Cluster()
+    standby = world.host("b")
+    world.apply("wait 3")
+    old = standby.disk, standby.journal_epoch
+    apply_all(world, f"wait 5; storage a hangs; wait 1.5; power-off b; {engine}")
+    standby.disk, standby.journal_epoch = old
+    apply_all(world, "power-on b; wait 90; storage a works")
+    world.require_survival(20)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize("seconds", [20, 200])
+def test_guest_keeps_its_memory_if_only_the_standbys_storage_recovers(mode: str, fault: str, seconds: int) -> None:
+    commands = f"storage a {fault}; storage b hangs; wait {seconds}; storage b works"
+    assert outcome(MODES[mode].create(0), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_guest_continues_if_only_the_owners_storage_recovers(mode: str) -> None:
+    commands = "storage a hangs; storage b hangs; wait 20; storage a works"
+    assert outcome(MODES[mode].create(0), commands) == ("serves", [])
+
+
 @pytest.mark.parametrize("commands", ["storage b slow; wait 1; switchover a", "storage b slow; storage a hangs"])
 def test_planned_move_and_stall_wait_for_a_slow_standby(commands: str) -> None:
     world = Pair()
@@ -248,6 +315,11 @@ def test_host_that_powers_off_gives_its_guest_to_a_slow_standby() -> None:
         "serves",
         ["b: guest resumes from the replica"],
     )
+
+
+def test_guest_that_has_received_errors_while_unprotected_is_synced_and_moved() -> None:
+    commands = "power-off b; power-off c; wait 5; storage a fails; wait 1; storage a works; uplink a down; power-on b"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
 
 
 # -------------------------------------------------------------------- a poweroff of all hosts
@@ -298,6 +370,11 @@ def test_new_engine_fences_a_secondary_that_has_failed_with_the_last_one() -> No
 
 
 # -------------------------------------------------------------------- the oracle
+
+
+def test_copy_that_a_forced_failover_has_left_behind_needs_an_operator() -> None:
+    commands = f"quorum lost; {ALL_OFF}; toolstack b fails; power-on b; wait 3; force-failover b; quorum regained"
+    assert outcome(Cluster(), commands) == (Excuse.OVERRIDDEN.name, [])
 
 
 def test_paused_domain_is_not_the_guests_memory_once_the_other_host_has_run_it() -> None:

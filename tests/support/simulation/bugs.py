@@ -321,6 +321,17 @@ def clear_the_up_to_date_flag_at_a_shutdown(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def outdate_the_standby_of_an_owner_without_storage(patch: pytest.MonkeyPatch) -> None:
+    original = SecondaryMachine._on_hello
+    patch.setattr(
+        SecondaryMachine, "_on_hello", lambda self, hello: original(self, replace(hello, awaits_storage=False))
+    )
+
+
+def invalidate_the_replica_while_both_disks_hang(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(YieldPolicy, "_replica_is_sound", property(lambda self: not self.peer.storage.failed))
+
+
 def remove_the_standby_when_the_engine_dies(patch: pytest.MonkeyPatch) -> None:
     original = Step._start_engine
 

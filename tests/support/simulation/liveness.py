@@ -21,12 +21,14 @@ BOUND = 120  # s until the guest must serve. A poweroff takes up to 60 of them, 
 FAULTS_MAX = 4  # in one schedule; with more, few would leave a working host
 STABLE = 3  # s for which the guest must then serve
 DISTURBANCE_NS = 20 * SECOND  # for which a fault can still cause the removal of a standby; a hung disk takes 15 s
+DETECTION_NS = 3 * SECOND // 2  # after which an owner has found that its storage hangs or fails
 
 
 class Excuse(Enum):
     """Why safety forbids a start from a copy that happens to have every confirmed write."""
 
     OUTDATED = "The owner has continued without this copy, and cannot send its disks. It may have confirmed writes."
+    OVERRIDDEN = "An operator has forced a failover. This copy may have later writes, so only `discard` replaces it."
     NO_ARBITER = "Without a quorum or a fence, the other host may be running the guest."
     ONE_OF_A_PAIR = "A host of a pair that has lost its memory cannot tell what the other has done since."
     DAMAGED = "The guest has received I/O errors, so a standby that is down may have the only sound copy."
@@ -46,6 +48,8 @@ SHARED = (
     Fault(3, "storage {running} hangs", "storage {running} works"),
     Fault(1, "storage {host} fails", "storage {host} works"),
     Fault(1, "storage {host} hangs", "storage {host} works"),
+    Fault(2, "storage {running} {storage}; storage {standby} hangs; wait 20; storage {standby} works"),
+    Fault(2, "storage {running} {storage}; wait 1.6; kill {standby} secondary", "storage {running} works"),
     Fault(4, "storage {host} slow", "storage {host} fast"),
     Fault(2, "storage {running} hangs; wait 5; storage {running} works; recover"),
     Fault(3, "uplink {running} down", "uplink {running} up"),
@@ -108,6 +112,8 @@ def explore(mode: str, seed: int) -> tuple[World, str]:
             fields = draw(world) | {
                 "instant": rng.choice((0, 0.1, 0.5, 1, 3)),
                 "client": rng.choice(("idle", "active")),
+                "standby": max(world.hosts, key=lambda host: host.promotable_replica() is not None),
+                "storage": rng.choice(("fails", "hangs")),
                 "third": "power-off c" if isinstance(world, Cluster) else "wait 0",
             }
             apply_all(world, fault.commands.format_map(fields))
@@ -132,6 +138,9 @@ class LivenessOracle:
         self._world = world
         self._disturbed_ns = -DISTURBANCE_NS  # when the owner last had a reason to continue without its standby
         self._standbys: list[Host] = []  # the hosts that could take over at the last sample
+        self._current: list[Host] = []  # those of them that had every confirmed write
+        self._wasted: list[Host] = []  # those that were then given up by an owner whose storage has not worked since
+        self._secondaries: dict[Host, object] = {}  # the processes at that sample
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
         self._sample()
 
@@ -152,6 +161,8 @@ class LivenessOracle:
             require(not lost, f"liveness: the guest has booted, although {lost} had its memory")
         if serves:
             return "serves"
+        wasted = [host for host in self._wasted if host in working and _has_arbiter(host)]
+        require(not wasted, f"liveness: the guest is on failed storage, and its owner has given up {wasted}")
         is_current = world.oracles.is_current
         excuses = {host: self._excuse(host) for host in working if is_current(host.disk) or is_current(copies[host])}
         for host, excuse in excuses.items():
@@ -207,6 +218,9 @@ class LivenessOracle:
         owner = next(each for each in host.world.hosts if each.id == record.owner)
         if host is owner or host in self._standbys or host in self._dropped:
             return None
+        own = set(host.record.generations)
+        if host.world.oracles.overridden and own and own.isdisjoint(owner.record.generations):
+            return Excuse.OVERRIDDEN
         can_send = self._is_up(owner) and _has_arbiter(owner) and not self._is_cut(host, owner)
         return None if can_send and host.world.oracles.is_current(owner.disk) else Excuse.OUTDATED
 
@@ -234,11 +248,33 @@ class LivenessOracle:
         standbys = [host for host in world.hosts if host.promotable_replica() is not None]
         for host in self._standbys:
             has_taken_over = host.store.durable.is_owner or host.store.durable.has_claim
-            if host not in standbys and not has_taken_over and world.now - self._disturbed_ns > DISTURBANCE_NS:
+            if host in standbys or has_taken_over:
+                continue
+            if world.now - self._disturbed_ns > DISTURBANCE_NS:
                 world.log(f"{host} can no longer take over, and nothing has required that")
                 self._dropped.append(host)
-        self._standbys = standbys
+            if self._is_only_sound_copy(host):
+                world.log(f"{host} can no longer take over, although the owner's storage has failed")
+                self._wasted.append(host)
+        self._current = [host for host in standbys if world.oracles.is_current(host.promotable_replica())]
+        if any(host.domain and host.storage == "works" for host in world.hosts):
+            self._wasted = []
+        self._standbys, self._secondaries = standbys, {host: host.secondary for host in world.hosts}
         self._dropped = [host for host in self._dropped if host not in standbys and world.oracles.is_current(host.disk)]
+
+    def _has_lost_secondary(self, host: Host) -> bool:
+        return host.secondary is None or host.secondary is not self._secondaries[host]
+
+    def _is_only_sound_copy(self, standby: Host) -> bool:
+        """Return whether the owner's storage has failed, so that it could serve no client without this standby."""
+        world = self._world
+        if any(each.is_kept_off for each in world.hosts) or standby not in self._current:
+            return False  # an operator has overridden it, or it was rolled back
+        if isinstance(standby, PairHost) and self._has_lost_secondary(standby):
+            return False  # a pair has no record that its disks are up to date
+        owners = (each for each in world.hosts if each.powered and each.store.durable.is_owner and each is not standby)
+        failed = (each for each in owners if each.storage != "works" and each.record.term >= standby.record.term)
+        return any(world.now - each.storage_since_ns >= DETECTION_NS for each in failed)
 
     def _is_disturbed(self) -> bool:
         """Return whether the owner has a reason to continue without its standby. The death of its engine is none while
@@ -252,7 +288,7 @@ class LivenessOracle:
             return True
         for host in world.hosts:
             is_fit = host.storage == host.store.condition == "works" and host.uplink and not host.is_slow
-            if host in self._standbys and not (is_fit and host.secondary and not host.start_fails):
+            if host in self._standbys and (not is_fit or self._has_lost_secondary(host) or host.start_fails):
                 return True
         if isinstance(world, Cluster):
             is_drained = any(host.after_boot.drain for host in world.etcd.hosts.values())
