@@ -377,6 +377,17 @@ def test_copy_that_a_forced_failover_has_left_behind_needs_an_operator() -> None
     assert outcome(Cluster(), commands) == (Excuse.OVERRIDDEN.name, [])
 
 
+@pytest.mark.parametrize("seconds", [0, 6])
+def test_former_owner_resumes_a_guest_that_has_never_run_on_its_rebooted_peer(seconds: int) -> None:
+    commands = f"switchover a; until b: owner in term 2; power-off b; wait {seconds}; power-on b"
+    assert outcome(Pair(), commands) == ("serves", [])
+
+
+def test_site_failure_during_a_handover_needs_no_override() -> None:
+    commands = "switchover a; until b: owner in term 2; power-off b; power-off a; power-on a; power-on b"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest boots"])
+
+
 def test_paused_domain_is_not_the_guests_memory_once_the_other_host_has_run_it() -> None:
     commands = "switchover a; until b: guest resumes from the replica; power-off b; wait 1; power-on b"
     assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica", "b: guest boots"])

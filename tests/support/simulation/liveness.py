@@ -21,6 +21,7 @@ BOUND = 120  # s until the guest must serve. A poweroff takes up to 60 of them, 
 FAULTS_MAX = 4  # in one schedule; with more, few would leave a working host
 STABLE = 3  # s for which the guest must then serve
 DISTURBANCE_NS = 20 * SECOND  # for which a fault can still cause the removal of a standby; a hung disk takes 15 s
+HANDOVER_WAIT = 5  # s for which the runbook lets a restarted secondary return the guest, before `xl create`
 DETECTION_NS = 3 * SECOND // 2  # after which an owner has found that its storage hangs or fails
 
 
@@ -171,11 +172,12 @@ class LivenessOracle:
 
     def _await_service(self) -> bool:
         world, served = self._world, 0
-        for _ in range(BOUND + STABLE):
+        for second in range(BOUND + STABLE):
             for host in world.hosts:
                 # In a pair, no daemon boots a guest. `xl create` is no override.
                 if isinstance(host, PairHost) and host.record.volumes and not host.start_fails:
                     is_promoting = host.secondary is not None and host.secondary.acked is not None
+                    is_promoting |= second < HANDOVER_WAIT and _may_relinquish(host)
                     if host.powered and not (host.domain or is_promoting) and host.check_boot() is None:
                         host.create_domain()
             serving = world.serving(1)
@@ -296,6 +298,11 @@ class LivenessOracle:
             is_last_shutdown = all(map(_is_shutting_down, up)) or not any(map(_is_shutting_down, up))
             return bool(world.etcd.spec.move_to) or is_drained or not world.etcd.quorum or not is_last_shutdown
         return False
+
+
+def _may_relinquish(host: Host) -> bool:
+    failover = host.record.failover
+    return failover is not None and failover.handover and host.record.never_ran
 
 
 def _is_shutting_down(host: Host) -> bool:
