@@ -377,6 +377,25 @@ def test_copy_that_a_forced_failover_has_left_behind_needs_an_operator() -> None
     assert outcome(Cluster(), commands) == (Excuse.OVERRIDDEN.name, [])
 
 
+def test_drained_host_that_the_guest_has_left_need_not_take_it() -> None:
+    commands = "client idle; wait 1; drain b; until a: protected by c; wait 1; power-off c; uplink a down"
+    assert outcome(Cluster(), commands) == ("no current copy", [])
+
+
+@pytest.mark.parametrize(
+    ("fault", "start"),
+    [
+        ("uplink a down", "resumes from the replica"),
+        ("storage a fails", "resumes from the replica"),
+        ("power-off a", "resumes from the replica"),
+        ("storage a fails; wait 1.5; kill b secondary", "boots"),
+        (f"{ALL_OFF}; power-on b", "boots"),
+    ],
+)
+def test_drained_host_that_is_still_the_standby_takes_over(fault: str, start: str) -> None:
+    assert outcome(Cluster(), f"power-off c; wait 5; drain b; wait 20; {fault}") == ("serves", [f"b: guest {start}"])
+
+
 @pytest.mark.parametrize("seconds", [0, 6])
 def test_former_owner_resumes_a_guest_that_has_never_run_on_its_rebooted_peer(seconds: int) -> None:
     commands = f"switchover a; until b: owner in term 2; power-off b; wait {seconds}; power-on b"

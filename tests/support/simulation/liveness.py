@@ -165,6 +165,7 @@ class LivenessOracle:
         wasted = [host for host in self._wasted if host in working and _has_arbiter(host)]
         require(not wasted, f"liveness: the guest is on failed storage, and its owner has given up {wasted}")
         is_current = world.oracles.is_current
+        working = [host for host in working if not self._is_kept_empty(host)]
         excuses = {host: self._excuse(host) for host in working if is_current(host.disk) or is_current(copies[host])}
         for host, excuse in excuses.items():
             require(excuse, f"liveness: the guest does not serve, although {host} works and has every confirmed write")
@@ -196,6 +197,13 @@ class LivenessOracle:
 
     def _can_run(self, host: Host) -> bool:
         return self._is_up(host) and host.uplink and (host.domain is not None or not host.start_fails)
+
+    def _is_kept_empty(self, host: Host) -> bool:
+        """Return whether an operator has drained a host that is neither the guest's owner nor its standby."""
+        if not isinstance(host, ClusterHost) or host.domain or host in (*self._standbys, *self._dropped):
+            return False
+        etcd = host.world.etcd
+        return bool(etcd.hosts[host.id].after_boot.drain) and host.id not in (etcd.record.owner, etcd.record.standby)
 
     def _is_cut(self, host: Host, other: Host) -> bool:
         return not self._world.network.connects("replication", host.name, other.name)
