@@ -395,8 +395,9 @@ class PrimaryMachine:
             case e.InvalidatedReceived():
                 self._on_invalidated()
             case e.PeerShutdownRequested():
-                request = e.SendInvalidate(problems.PEER_SHUTTING_DOWN)
-                self._invalidate(PendingInvalidation(request, problems.PEER_STOPPED))
+                if not self.awaits_yield:  # the secondary repeats its request
+                    request = e.SendInvalidate(problems.PEER_SHUTTING_DOWN)
+                    self._invalidate(PendingInvalidation(request, problems.PEER_STOPPED))
             case e.StandaloneForced(last_contact_ns):
                 self._continue_alone(self._forced_term, last_contact_ns, "confirmed by the operator")
             case e.GuestEnded(reason):

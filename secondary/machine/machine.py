@@ -66,6 +66,8 @@ from checkpointd.util.problem import Problem, ProblemCode
 GONE_NS = 5_000_000_000
 # ns; the shutdown request is repeated at this interval, because it may be lost with its connection.
 SHUTDOWN_REQUEST_NS = 500_000_000
+# ns for an owner that does not reply to it to yield the guest instead. Hung storage has failed after 15 s.
+SHUTDOWN_WAIT_NS = 20_000_000_000
 
 
 class SecondaryMachine(MachineState):
@@ -917,6 +919,8 @@ class SecondaryMachine(MachineState):
         """Log why the exit is delayed, and ask the primary to invalidate the replica. The primary then unblocks the
         guest's output and runs unprotected until the next secondary starts.
         """
+        self.exit.deadline_ns = self.exit.deadline_ns or event.now_ns + SHUTDOWN_WAIT_NS
+        self.exit.is_late = event.now_ns >= self.exit.deadline_ns
         state = SecondaryState.FAILED if self.state in STARTING else self.state  # a retried start alternates
         if (delay := self.exit_delay) and (state, delay.hint) not in self.exit.logged:
             self.exit.logged.add((state, delay.hint))

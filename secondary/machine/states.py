@@ -116,6 +116,8 @@ class ExitProgress:
     """Progress of the daemon's shutdown for one guest."""
 
     next_request_ns: int = 0  # when to repeat the shutdown request; 0: none was sent
+    deadline_ns: int = 0  # when a standby of a cluster stops waiting for INVALIDATE; 0: no exit was requested
+    is_late: bool = False  # that time has passed
     logged: set[tuple[SecondaryState, str]] = field(default_factory=set)  # the state and hint of each logged delay
     primary_reconnected: bool = False  # a HELLO after the invalidation proves that INVALIDATED has arrived
 
@@ -293,6 +295,8 @@ class MachineState:
     @property
     def needs_invalidation(self) -> bool:
         """Whether the primary relies on the replica, so that this process must not exit before INVALIDATE arrives."""
+        if self.exit.is_late and self.arbiter.boots_from_disks:
+            return False  # the owner keeps the better copy, and the guest can boot from it after a restart
         match self.state:
             case SecondaryState.SYNCING:
                 return self.peer.unreachable_ns == 0 or self.session.replica_epoch is not None

@@ -265,6 +265,40 @@ def test_guest_on_failed_storage_boots_on_a_standby_that_has_lost_its_replica(fa
     assert outcome(Cluster(), f"wait 3; storage a {fault}; wait 1.5; {then}") == ("serves", ["b: guest boots"])
 
 
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_secondary_that_is_stopped_first_takes_over_from_failed_storage(mode: str, fault: str) -> None:
+    world = MODES[mode].create(0)
+    commands = f"wait 3; storage a {fault}; wait 1.5; restart b secondary"
+    assert outcome(world, commands) == ("serves", ["b: guest resumes from the replica"])
+    assert "b: secondary exits" in world.history
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    ("obstacle", "repair"),
+    [
+        ("quorum lost", "quorum regained"),
+        ("uplink b down", "uplink b up"),
+        ("kill b agent", "announce-reboot b; power-off b; wait 60; undrain b; power-on b"),
+    ],
+)
+def test_secondary_that_cannot_take_over_exits_and_stays_up_to_date(fault: str, obstacle: str, repair: str) -> None:
+    world = Cluster()
+    apply_all(world, f"power-off c; {obstacle}; wait 8; storage a {fault}; wait 1.5; restart b secondary; wait 25")
+    assert "b: secondary exits" in world.history
+    assert outcome(world, repair) == ("serves", ["b: guest boots"])
+
+
+@pytest.mark.parametrize(("repair", "starts"), [("uplink b up", 1), ("storage a works", 0)])
+def test_secondary_of_a_pair_does_not_exit_with_the_only_sound_copy(repair: str, starts: int) -> None:
+    world = Pair()
+    apply_all(world, "uplink b down; storage a hangs; wait 1.5; restart b secondary; wait 60")
+    assert "b: secondary exits" not in world.history
+    assert outcome(world, repair) == ("serves", ["b: guest resumes from the replica"] * starts)
+    assert "b: secondary exits" in world.history
+
+
 def test_guest_that_has_received_errors_boots_on_a_standby_that_has_lost_its_replica() -> None:
     commands = "wait 3; power-off b; storage a fails; wait 5; storage a works; power-on b"
     assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])

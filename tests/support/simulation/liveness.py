@@ -297,6 +297,8 @@ class LivenessOracle:
         if owner and (owner.rebooting or (owner.domain and owner.domain.buffer and not owner.engine)):
             return True
         for host in world.hosts:
+            if host in self._standbys and host.secondary and host.secondary.is_stopping:
+                return True
             is_fit = host.storage == host.store.condition == "works" and host.uplink and not host.is_slow
             if host in self._standbys and (not is_fit or self._has_lost_secondary(host) or host.start_fails):
                 return True

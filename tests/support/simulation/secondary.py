@@ -68,6 +68,7 @@ class Secondary(Process):
         self.failover_log = FailoverLog(host.store)
         self.detector: FailureDetector | None = None  # None before the first session
         self.replica_thread, self.record_thread = Thread(self), Thread(self)
+        self.is_stopping = False  # it has received SIGTERM
         self.has_volume_open = False  # exclusively, from the start of a session until the guest is started
         self.agent_contact = AgentContact(Clock(lambda: self.loop.now))
         self._heartbeat, self._heartbeat_ns = m.Heartbeat(0, 0, 0, 0, 0), 0  # the last one
@@ -79,6 +80,12 @@ class Secondary(Process):
 
     def tick(self) -> None:
         now = self.loop.now
+        if self.is_stopping:
+            self.handle(ev.ExitRequested(now, may_request=True))
+            if self.machine.may_exit(timed_out=now - self._heartbeat_ns > PEER_TIMEOUT_NS):
+                self.loop.publish(f"{self.host}: secondary exits")
+                self.host.kill_secondary()
+                return
         if self.machine.state in PROMOTED:
             self.handle(ev.GuestPolled(self.host.domain is not None, now))
         if (unreachable_ns := self.detector.tick(now) if self.detector else 0) is not None:
@@ -148,6 +155,9 @@ class Secondary(Process):
         machine, record = self.machine, self.host.record
         self.handle(ev.RecordLoaded(record))
         if machine.muted or not arbiter_of(record).admits(record, Sender(hello.arbiter, peer.key.decode(), hello.term)):
+            return
+        if self.is_stopping and machine.is_idle:
+            self.handle(ev.HelloDuringExit())
             return
         if self.detector and hello.session == machine.session.number:
             self.detector.on_message(self.loop.now)
@@ -234,7 +244,7 @@ class Secondary(Process):
                 first, last = EpochId(self.machine.term, self.machine.session.first_epoch), self.host.journal_epoch
                 synced = last.number if last >= first else 0
                 reply(replace(ack, storage_responds=self.host.storage_responds, synced_epoch=synced))
-            case ev.Alarm():  # only for the log
+            case ev.Alarm() | ev.LogExitDelay():  # only for the log
                 pass
             case ev.BeginSession():
                 peer, hello = self.connections.start_session(step)
@@ -269,7 +279,7 @@ class Secondary(Process):
                 self.record_thread.submit(lambda: self.failover_log.clear(UUID))
             case ev.ProbePeer() | ev.FencePeer() | ev.CancelFence():
                 raise NotImplementedError(step)  # pair.py adds them
-            case ev.SendOutputAck() | ev.FlushDisks() | ev.SuspendSession() | ev.LogExitDelay():
+            case ev.SendOutputAck() | ev.FlushDisks() | ev.SuspendSession():
                 raise NotImplementedError(step)  # their causes are not simulated
             case _:
                 assert_never(step)

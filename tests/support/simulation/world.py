@@ -103,6 +103,9 @@ class World(EventLoop, ABC):
                 host(name).kill_engine()
             case ["kill", name, "secondary"]:
                 host(name).kill_secondary()
+            case ["restart", name, "secondary"]:
+                if secondary := host(name).secondary:
+                    secondary.is_stopping = True
             case ["freeze", name, *processes]:  # none: the whole host stalls
                 host(name).frozen.update(processes or (*self.PROCESSES, "supervisor", "guest"))
             case ["thaw", name, *processes]:

@@ -149,6 +149,7 @@ def test_requested_switchover_skips_the_last_checkpoint_only_on_failed_storage(o
         e.GuestEnded(EndReason.CRASH),
         e.GuestEnded(EndReason.REBOOT),
         e.StopRequested(),
+        e.PeerShutdownRequested(),
     ],
     ids=repr,
 )
