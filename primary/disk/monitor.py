@@ -21,6 +21,8 @@ log = logging.getLogger(__name__)
 
 PROBE_INTERVAL: Final = 1.0  # s; each probe reads one block of each volume
 OBSERVE_INTERVAL_NS: Final = 250_000_000  # between two readings of the guest's own I/O
+# For which an error that the guest has received counts as evidence. It stays recorded if the storage works again.
+ERROR_EVIDENCE_NS: Final = 15_000_000_000
 
 
 class StorageMonitor:
@@ -36,6 +38,7 @@ class StorageMonitor:
         self._due_ns = 0
         self._guest_stall: io_stall.Stall | None = None
         self._guest_error: Problem | None = None
+        self._error_ends_ns = 0
 
     def start(self) -> None:
         self._probe.start()
@@ -47,6 +50,8 @@ class StorageMonitor:
         """Read the state of the guest's I/O if that is due. Epoch loop thread only. Raises HypervisorError."""
         if (now_ns := self._clock()) >= self._due_ns:
             self._due_ns = now_ns + OBSERVE_INTERVAL_NS
+            if self._guest_error is None or self._disks.retries_errors:
+                self._error_ends_ns = now_ns + ERROR_EVIDENCE_NS
             self._guest_stall, self._guest_error = self._disks.stall(), self._disks.io_error()
 
     @property
@@ -71,9 +76,8 @@ class StorageMonitor:
 
     def evidence(self) -> Evidence:
         """See EvidenceSource."""
-        return Evidence.worst(
-            [Evidence.of(self._guest_error), io_stall.evidence(self._longest), self._probe.evidence()]
-        )
+        error = self._guest_error if self._clock() < self._error_ends_ns else None
+        return Evidence.worst([Evidence.of(error), io_stall.evidence(self._longest), self._probe.evidence()])
 
     @property
     def _longest(self) -> io_stall.Stall | None:
