@@ -184,9 +184,7 @@ class GuestReport:
     device_model_lost: bool = False  # as in LocalGuest
     recent_crashes: int = 0  # on the owner: see RestartPolicy
     output_blocked: bool = False  # the domain's output may be buffered
-    storage_suspect: bool = (
-        False  # on a present or former owner without an engine: a test of the volumes has not succeeded
-    )
+    storage_suspect: bool = False  # on a present or former owner without an engine: its volume test has not passed
     engine: EngineReport | None = None
     engine_exit: Failure | None = None  # the last error with which a primary has exited here, however old
     last_failure: Failure | None = None  # on the owner: see Attempts

@@ -299,6 +299,17 @@ def test_secondary_of_a_pair_does_not_exit_with_the_only_sound_copy(repair: str,
     assert "b: secondary exits" in world.history
 
 
+@pytest.mark.parametrize("obstacle", ["storage b fails", "uplink b down", "volume b modified"])
+def test_standby_that_cannot_claim_does_not_block_storage_that_works_again(obstacle: str) -> None:
+    commands = f"wait 3; power-off b; storage a fails; wait 5; storage a works; {obstacle}; power-on b; wait 240"
+    assert outcome(Cluster(), commands) == ("serves", [])
+
+
+def test_standby_that_cannot_claim_is_kept_while_the_owners_storage_fails() -> None:
+    commands = "wait 3; power-off b; storage a fails; uplink b down; power-on b; wait 400; uplink b up"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
+
+
 def test_guest_that_has_received_errors_boots_on_a_standby_that_has_lost_its_replica() -> None:
     commands = "wait 3; power-off b; storage a fails; wait 5; storage a works; power-on b"
     assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])

@@ -901,11 +901,17 @@ class _GuestStep:
         return (self.in_term.unfit or is_unknown) and self._may_fail_over()
 
     def _has_better_copy(self, standby: HostId) -> bool:
-        """Return whether the standby may have the only sound copy of a guest that is to run. No timeout ends that."""
+        """Return whether the standby may have the only sound copy of a guest that is to run. No timeout ends that,
+        unless the volumes here work again, and the standby has only its disks and does not claim the guest.
+        """
         if not self.local.awaits_storage or self.spec.desired is not Desired.RUNNING:
             return False
-        report = self._report_of(standby)
-        return standby in self.view.cluster.hosts and (report is None or _has_replica(report) or report.up_to_date)
+        report, engine = self._report_of(standby), self.local.engine
+        if report is None or _has_replica(report):
+            return standby in self.view.cluster.hosts
+        works_again = engine is not None and engine.fitness.storage.ok
+        has_declined = works_again and self._has_lasted_with_quorum("standby does not claim", FAILOVER_LIMIT)
+        return standby in self.view.cluster.hosts and report.up_to_date and not has_declined
 
     def _remove_standby(self, cause: Cause = Cause.STANDBY) -> a.Action | None:
         """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""
