@@ -26,6 +26,7 @@ class InFlightPart:
     timeout_from_ns: int = 0  # see is_overdue()
     is_complete: bool = True  # no frame is known to have been lost or dropped
     has_arrived: bool = False  # a transmission has reached its end, so a further one repeats work
+    awaited_ns: int = 0  # since when its ack depends on the secondary, and not on the link; no timer restarts this
 
     def send(self, now: int, ranges: tuple[tuple[int, int], ...] | None = None) -> SendPart:
         """Return the instruction to send this part, or only the frames in `ranges`."""
@@ -110,6 +111,7 @@ class InFlightParts:
         found.delivered, found.queried_ns = True, now
         found.is_complete &= complete
         found.has_arrived |= complete
+        found.awaited_ns = found.awaited_ns or now
         if complete or not found.delivered_ns:
             found.delivered_ns = now
         return True
@@ -143,7 +145,7 @@ class InFlightParts:
         found = self._sent(epoch, part)
         if found is None:
             return None
-        found.is_complete = False
+        found.is_complete, found.awaited_ns = False, found.awaited_ns or now
         found.restart_timers(now)
         return AbortSend(epoch, part)
 

@@ -124,7 +124,7 @@ class PrimaryMachine:
         self._had_session = False  # a secondary has accepted a session of this engine
         self._has_resumed = False  # the session was resumed, and no epoch has been acked since
         self._sync_acked_ns = 0  # the last ack of an unbuffered sync; the timeout is short again soon afterwards
-        self._last_stall_ns = 0  # from the delivery of the last acked part until its ack
+        self._last_stall_ns = 0  # _stall_ns() of the last acked part, at its ack
         self._ungated = ungated
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
@@ -736,7 +736,7 @@ class PrimaryMachine:
 
     def _complete_part(self, head: InFlightPart) -> None:
         """Free the arena of an acked part. The final part of an epoch also releases that epoch's output."""
-        self._last_stall_ns = self._now - self.flow.progress_ns
+        self._last_stall_ns = self._stall_ns(head)
         self._peer_progressed()
         self.flow.window.completed(head.delivered_ns or self._now, self._now, in_sync=self.sync_may_wait)
         if not head.final:
@@ -806,10 +806,9 @@ class PrimaryMachine:
         """Return how long a client may have waited, whose reply has been buffered for `reply_ns`."""
         return self.flow.waited(self._switchover.waited(reply_ns, self._now), self._now)
 
-    @property
-    def _stall_ns(self) -> int:
-        """For how long the parts in flight have made no progress."""
-        return self._now - self.flow.progress_ns if self._in_flight.head else 0
+    def _stall_ns(self, part: InFlightPart | None) -> int:
+        """Return for how long a part has waited for the secondary's ack, or before that has made no progress."""
+        return self._now - min(self.flow.progress_ns, part.awaited_ns or self._now) if part else 0
 
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one before a client has waited for longer than --max-output-delay."""
@@ -817,7 +816,9 @@ class PrimaryMachine:
         if self._switchover.ends_capture:  # it has its own limit, and a yield needs the replica
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         elif waiting_ns:
-            stall_ns = max(self._last_stall_ns, self._stall_ns) if self._arbiter.can_drop_standby else None
+            stall_ns = None
+            if self._arbiter.can_drop_standby:
+                stall_ns = max(self._last_stall_ns, self._stall_ns(self._in_flight.head))
             waiting_ns = self._waited(waiting_ns) + reply_ns(self.policy, self._last_tick[0].delay_ns, stall_ns)
             waiting_ns += self.flow.window.round_trip_ns
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:

@@ -202,6 +202,17 @@ def test_invalidation_leaves_time_for_a_new_term_if_the_standby_stalls(is_cluste
         assert (e.SendInvalidate in kinds(steps)) is is_due
 
 
+@pytest.mark.parametrize("is_acked", [False, True])
+def test_invalidation_leaves_time_for_a_new_term_if_the_standby_defers_its_ack(is_acked: bool) -> None:
+    """A deferral is progress, but the reply to INVALIDATE would be as late as the ack."""
+    machine = protected(ClusterOwnerArbiter(1))
+    start, epoch = machine.scheduler.next_start, send_next(machine).epoch
+    machine.handle(e.Deferred(epoch, 0), start + 2900 * MS)
+    if is_acked:
+        machine.handle(e.Acked(epoch, 0), start + 2950 * MS)
+    assert e.SendInvalidate in kinds(tick_waiting(machine, start + 3001 * MS, 3001 * MS))
+
+
 @pytest.mark.parametrize("is_cluster", [False, True])
 def test_only_a_cluster_drops_a_standby_that_sends_heartbeats_but_does_not_invalidate(is_cluster: bool) -> None:
     machine = protected(ClusterOwnerArbiter(1) if is_cluster else None)
