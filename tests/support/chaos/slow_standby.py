@@ -253,9 +253,12 @@ class Campaign:
         """Find the syncs that have ended without protection, except by the loss of the standby at the time `lost`. One
         of a guest that does not fit may end at --max-output-delay.
         """
-        names = {guest.name for guest in fitting}
-        for event in history.read(self._owner.state_dir):
-            if event.role != "primary" or event.time < began or lost <= event.time <= lost + DETECTION:
+        names, changed = {guest.name for guest in fitting}, dict[str, float]()
+        for event in (each for each in history.read(self._owner.state_dir) if each.role == "primary"):
+            since, changed[event.guest] = changed.get(event.guest, 0), event.time
+            # The next secondary may send heartbeats long before it replies to HELLO.
+            was_killed = since < lost < event.time and event.code == "peer-restarted"
+            if event.time < began or lost <= event.time <= lost + DETECTION or was_killed:
                 continue
             is_allowed = event.state == "protected" or (
                 event.guest not in names and event.code == "output-delay-exceeded"
