@@ -81,7 +81,7 @@ def history(host: str) -> list[dict[str, Any]]:
     return list(json.loads(checkpointd(host, "history", "hwtest", "--json"))["events"])
 
 
-def explain_silence(address: str, last: int, timeout: float) -> str:
+def explain_timeout(address: str, last: int, timeout: float) -> str:
     """Return why the connection hangs. After a rollback it does, because the guest has lost acknowledged segments."""
     with suppress(OSError, ValueError), socket.create_connection((address, NUMBER_PORT), timeout) as connection:
         connection.sendall(b"\n")
@@ -154,7 +154,7 @@ def run(host: str, address: str, timeout: float) -> tuple[str, str]:
         with suppress(subprocess.CalledProcessError):  # ssh has printed why; a fault is still reported
             events = [event for event in history(host) if event not in earlier]
         # After the history was read, so that this reply and the guest's checks follow all of its events.
-        fault = requests.fault if requests.wait(timeout) else explain_silence(address, requests.last, timeout)
+        fault = requests.fault if requests.wait(timeout) else explain_timeout(address, requests.last, timeout)
         with suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)
         requests.join()

@@ -23,7 +23,7 @@ ADDRESS = f"{GUEST_NET}.50"
 # The values that a reader replaces. The lab's router is the gateway.
 EXAMPLES = {"xenbr0": "guests", "192.0.2.50": ADDRESS, "192.0.2.254": CLIENT, "--standby beta": "--standby b"}
 BUFFER = "/usr/lib/python3/dist-packages/checkpointd/devices/net/buffer.py"
-SILENCE = 180  # s of the wall clock after which the client gives up a connection that is expected to hang
+HANG_TIMEOUT = 180  # s of the wall clock after which the client closes a connection that is expected to hang
 
 
 def commands(text: str) -> list[tuple[str, str]]:
@@ -131,7 +131,7 @@ def hardware_test_unbuffered(site: Site) -> None:
     # The buffer then finds no interface to redirect.
     site.a.run(f"grep '^def _indices' {BUFFER}; echo '_indices = lambda names: dict()' >>{BUFFER}")
     protect_test_guest(site)
-    with client(site, site.b, SILENCE) as running:  # the switchover and the drill would only take time
+    with client(site, site.b, HANG_TIMEOUT) as running:  # the switchover and the drill would only take time
         cut_power(site, site.a, site.b)
         assert running.finish() == 1
     assert "FAILED: The guest has lost state that the client has seen" in running.output
