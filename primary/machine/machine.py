@@ -898,12 +898,15 @@ class PrimaryMachine:
         """
         match event:
             case e.Tick():
+                self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
                 self._repeat_request(handover)
             case e.HelloAcked():
                 self._had_session = True
                 self._send_request(handover)
             case e.HandoverPending(problem):
                 self.reason = problems.handed_over(handover.request.epoch, handover.request.fault, problem)
+                if problem and self._yield.has_storage_recovered(handover.request.fault):
+                    handover.request = e.SendHandover(handover.request.epoch)  # the secondary may now return the guest
             case e.HandoverCompleted():
                 if isinstance(decision := self._arbiter.on_handover_reply(started=True), SwitchedOver):
                     self._exit(handover.completed(decision, self._now))

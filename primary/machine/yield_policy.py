@@ -86,6 +86,11 @@ class YieldPolicy:
         is_down_here = self._own_storage_failed or self._storage_waiting
         return self._policy.lossless_failover and (is_down_here or not self.peer.storage.failed)
 
+    def has_storage_recovered(self, fault: Fault | None) -> bool:
+        """Return whether `fault` is one of this host's storage, which is known to work again."""
+        works = self.own.storage.ok and not self._storage_waiting
+        return works and fault is not None and fault.resource is Resource.STORAGE
+
     def reconfigure(self, policy: PrimaryPolicy) -> None:
         self._policy = policy
 

@@ -59,6 +59,7 @@ from checkpointd.secondary.machine.states import (
 )
 from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util import failpoints
+from checkpointd.util.fitness import Resource
 from checkpointd.util.problem import Problem, ProblemCode
 
 # ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
@@ -694,7 +695,8 @@ class SecondaryMachine(MachineState):
         if self.has_claimed:
             term = self.term - 1 if self.failed_over else self.term
             same = event.term == term and (self.committed is None or event.epoch == self.session.handover)
-            if same and self.failure and not self.suspect:
+            is_only_sound_copy = event.fault is not None and event.fault.resource is Resource.STORAGE
+            if same and self.failure and not (self.suspect or is_only_sound_copy):
                 self._report(a.SwitchoverFailed(event.term, event.epoch))
         elif event.in_session and event.epoch == self.session.replica_epoch:
             if self.defects:  # the old guest is the better copy

@@ -347,6 +347,27 @@ def test_guest_continues_if_only_the_owners_storage_recovers(mode: str) -> None:
     assert outcome(MODES[mode].create(0), commands) == ("serves", [])
 
 
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    ("obstacle", "repair"),
+    [
+        ("until a: guest paused; state-dir b dead", "state-dir b works"),
+        ("until b: owner in term 2; state-dir b dead", "state-dir b works"),
+        ("toolstack b fails", "toolstack b works"),
+    ],
+)
+@pytest.mark.parametrize("seconds", [0.1, 60])
+def test_pair_does_not_return_a_guest_to_failed_storage(fault: str, obstacle: str, repair: str, seconds: float) -> None:
+    commands = f"storage a {fault}; {obstacle}; wait {seconds}; {repair}"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+@pytest.mark.parametrize("seconds", [6, 60])
+def test_pair_returns_a_guest_to_storage_that_works_again(seconds: int) -> None:
+    commands = f"storage a hangs; toolstack b fails; wait {seconds}; storage a works"
+    assert outcome(Pair(), commands) == ("serves", [])
+
+
 @pytest.mark.parametrize("commands", ["storage b slow; wait 1; switchover a", "storage b slow; storage a hangs"])
 def test_planned_move_and_stall_wait_for_a_slow_standby(commands: str) -> None:
     world = Pair()
