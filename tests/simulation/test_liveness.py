@@ -376,6 +376,17 @@ def test_planned_move_and_stall_wait_for_a_slow_standby(commands: str) -> None:
     assert world.host("b").domain is None
 
 
+def test_yield_that_was_relinquished_is_repeated_with_another_standby() -> None:
+    assert outcome(Cluster(), "toolstack b fails; uplink a down") == ("serves", ["c: guest resumes from the replica"])
+
+
+def test_yield_to_the_only_standby_is_repeated_after_a_back_off() -> None:
+    world = Cluster()
+    apply_all(world, "power-off c; toolstack b fails; uplink a down; wait 120")
+    assert world.history.count("a: guest paused") < 10
+    assert outcome(world, "toolstack b works") == ("serves", ["b: guest resumes from the replica"])
+
+
 def test_host_that_powers_off_gives_its_guest_to_a_slow_standby() -> None:
     assert outcome(Cluster(), "drain c; storage b slow; shut-down a; wait 30") == (
         "serves",

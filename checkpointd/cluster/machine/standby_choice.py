@@ -94,6 +94,9 @@ class ChoiceMemory:
             if self.changes_zone:
                 self.changes_zone = False
                 self.zone_changes.start(now)
+            is_returned = record.cause is Cause.RELINQUISH and record.owner == view.host
+            if is_returned and self.last_peer and not view.cluster.guests[uuid].spec.move_to:  # the move would recur
+                self.failed(self.last_peer, now, problems.NOT_TAKEN_OVER)
             self.term, self.term_began, self.abandoned, self.rebooting = record.term, now, False, set()
         self.rebooting.update(id_ for id_, host in view.cluster.hosts.items() if host.is_shutting_down)
         if self.last_peer in self.rebooting or record.standby in self.rebooting:
