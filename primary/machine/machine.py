@@ -57,7 +57,7 @@ from checkpointd.primary.machine.switchover import PendingHandover, Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError, SplitBrainError
-from checkpointd.util.fitness import NO_EVIDENCE
+from checkpointd.util.fitness import NO_EVIDENCE, Condition
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -395,7 +395,9 @@ class PrimaryMachine:
             case e.InvalidatedReceived():
                 self._on_invalidated()
             case e.PeerShutdownRequested():
-                if not self.awaits_yield:  # the secondary repeats its request
+                is_inherited = self.expects_replica and self.acked_epoch is None
+                is_untested = is_inherited and self.fitness.storage.condition is Condition.UNKNOWN
+                if not (self.awaits_yield or is_untested):  # the secondary repeats its request
                     request = e.SendInvalidate(problems.PEER_SHUTTING_DOWN)
                     self._invalidate(PendingInvalidation(request, problems.PEER_STOPPED))
             case e.StandaloneForced(last_contact_ns):

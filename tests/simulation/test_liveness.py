@@ -299,6 +299,12 @@ def test_secondary_of_a_pair_does_not_exit_with_the_only_sound_copy(repair: str,
     assert "b: secondary exits" in world.history
 
 
+@pytest.mark.parametrize("seconds", [0, 0.2, 0.5])
+def test_new_engine_tests_its_storage_before_a_secondary_may_exit(seconds: float) -> None:
+    commands = f"storage a hangs; wait 1.6; restart b secondary; wait {seconds}; kill a engine"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
 @pytest.mark.parametrize("obstacle", ["storage b fails", "uplink b down", "volume b modified"])
 def test_standby_that_cannot_claim_does_not_block_storage_that_works_again(obstacle: str) -> None:
     commands = f"wait 3; power-off b; storage a fails; wait 5; storage a works; {obstacle}; power-on b; wait 240"
