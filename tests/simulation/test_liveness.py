@@ -460,6 +460,11 @@ def test_copy_that_a_forced_failover_has_left_behind_needs_an_operator() -> None
     assert outcome(Cluster(), commands) == (Excuse.OVERRIDDEN.name, [])
 
 
+def test_newer_copy_beside_a_rolled_back_standby_that_has_booted_needs_an_operator() -> None:
+    commands = f"{ROLLED_BACK}; power-on b; until b: owner in term 3; uplink b down; wait 30; power-on a"
+    assert outcome(Cluster(), commands) == (Excuse.SPLIT_BRAIN.name, ["b: guest boots"])
+
+
 def test_drained_host_that_the_guest_has_left_need_not_take_it() -> None:
     commands = "client idle; wait 1; drain b; until a: protected by c; wait 1; power-off c; uplink a down"
     assert outcome(Cluster(), commands) == ("no current copy", [])

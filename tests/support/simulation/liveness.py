@@ -13,6 +13,7 @@ from functools import partial
 from tests.support.simulation.cluster import Cluster, ClusterHost
 from tests.support.simulation.event_loop import SECOND, TICK, require
 from tests.support.simulation.host import Host
+from tests.support.simulation.oracles import contains
 from tests.support.simulation.pair import Pair, PairHost
 from tests.support.simulation.schedules import MODES, PAUSES, Fault, apply_all, draw, pause
 from tests.support.simulation.world import World
@@ -30,6 +31,7 @@ class Excuse(Enum):
 
     OUTDATED = "The owner has continued without this copy, and cannot send its disks. It may have confirmed writes."
     OVERRIDDEN = "An operator has forced a failover. This copy may have later writes, so only `discard` replaces it."
+    SPLIT_BRAIN = "A rolled-back standby has booted, and may have confirmed writes. Only `discard` chooses a copy."
     NO_ARBITER = "Without a quorum or a fence, the other host may be running the guest."
     ONE_OF_A_PAIR = "A host of a pair that has lost its memory cannot tell what the other has done since."
     DAMAGED = "The guest has received I/O errors, so a standby that is down may have the only sound copy."
@@ -228,6 +230,9 @@ class LivenessOracle:
         owner = next(each for each in host.world.hosts if each.id == record.owner)
         if host is owner or host in self._standbys or host in self._dropped:
             return None
+        abandoned = host.world.oracles.abandoned
+        if abandoned is not None and host.disk and contains(host.disk, abandoned):
+            return Excuse.SPLIT_BRAIN
         own = set(host.record.generations)
         if host.world.oracles.overridden and own and own.isdisjoint(owner.record.generations):
             return Excuse.OVERRIDDEN
