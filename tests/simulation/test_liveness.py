@@ -316,6 +316,11 @@ def test_standby_that_cannot_claim_is_kept_while_the_owners_storage_fails() -> N
     assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
 
 
+@pytest.mark.parametrize("fault", ["storage b fails", "storage b hangs", "state-dir b dead"])
+def test_rebooted_owner_does_not_wait_for_a_standby_that_cannot_store_its_claim(fault: str) -> None:
+    assert outcome(Cluster(), f"power-off a; wait 1; {fault}; power-on a") == ("serves", ["a: guest boots"])
+
+
 def test_guest_that_has_received_errors_boots_on_a_standby_that_has_lost_its_replica() -> None:
     commands = "wait 3; power-off b; storage a fails; wait 5; storage a works; power-on b"
     assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])

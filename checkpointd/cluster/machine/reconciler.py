@@ -738,7 +738,9 @@ class _GuestStep:
         if report is None or (report.replica and report.replica.state is ReplicaState.UNRESPONSIVE):
             return not self._has_lasted("standby unreachable", PEER_GRACE)
         if _has_replica(report):
-            return not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
+            is_unfit = self.local.has_lost_guest and report.replica is not None and report.replica.fitness.failure
+            cannot_claim = is_unfit and self._has_lasted("standby is unfit", PROCESS_LIMIT)
+            return not (self._has_lasted("standby has a replica", FAILOVER_LIMIT) or cannot_claim)
         if not (report.up_to_date and self.local.has_lost_guest):
             return False
         host = self.view.peers[standby]  # one that is still starting has not yet had a chance to claim
