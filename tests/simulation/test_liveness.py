@@ -470,6 +470,14 @@ def test_newer_copy_beside_a_rolled_back_standby_that_has_booted_needs_an_operat
     assert outcome(Cluster(), commands) == (Excuse.SPLIT_BRAIN.name, ["b: guest boots"])
 
 
+def test_stored_claim_of_a_pair_that_cannot_be_completed_or_cancelled_is_excused() -> None:
+    world = Pair()
+    world.apply("power-off a")
+    world.wait(lambda: world.host("b").store.durable.has_claim)
+    commands = "state-dir b dead; power-off b; power-on a; power-on b"
+    assert outcome(world, commands) == (Excuse.PENDING_TAKEOVER.name, [])
+
+
 def test_drained_host_that_the_guest_has_left_need_not_take_it() -> None:
     commands = "client idle; wait 1; drain b; until a: protected by c; wait 1; power-off c; uplink a down"
     assert outcome(Cluster(), commands) == ("no current copy", [])

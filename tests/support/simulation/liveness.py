@@ -244,7 +244,8 @@ class LivenessOracle:
         replies = other.powered and not self._is_cut(host, other)
         if host.domain and host.domain.handover and not (replies and self._is_up(other)):
             return Excuse.PENDING_TAKEOVER
-        if host.domain is None and other.promotable_replica() is not None:
+        is_claim_stuck = other.store.durable.has_claim and other.store.condition != "works"  # it cannot be cancelled
+        if host.domain is None and (other.promotable_replica() is not None or is_claim_stuck):
             return Excuse.PENDING_TAKEOVER
         if had_memory or self._has_memory(host) or host in self._dropped or (replies and host in self._standbys):
             return None
