@@ -453,6 +453,12 @@ def test_guest_keeps_its_memory_if_its_engine_dies_with_its_storage(fault: str) 
     assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
 
 
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_report_from_before_the_first_epoch_does_not_remove_the_only_sound_copy(fault: str) -> None:
+    commands = f"power-off b; until a: protected by c; storage a {fault}; kill a engine"
+    assert outcome(Cluster(), commands) == ("serves", ["c: guest resumes from the replica"])
+
+
 def test_new_engine_fences_a_secondary_that_has_failed_with_the_last_one() -> None:
     assert outcome(Pair(), "on-peer-loss fence; kill a engine; power-off b") == ("serves", [])
 

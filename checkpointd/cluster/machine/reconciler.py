@@ -911,6 +911,8 @@ class _GuestStep:
         report, engine = self._report_of(standby), self.local.engine
         if report is None or _has_replica(report):
             return standby in self.view.cluster.hosts
+        if self.local.output_blocked and not (report.up_to_date or self._has_lasted("no replica", PEER_GRACE)):
+            return standby in self.view.cluster.hosts  # the report may be older than the first epoch
         works_again = engine is not None and engine.fitness.storage.ok
         has_declined = works_again and self._has_lasted_with_quorum("standby does not claim", FAILOVER_LIMIT)
         return standby in self.view.cluster.hosts and report.up_to_date and not has_declined
