@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -83,6 +83,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         stop = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT, reloader.on_hangup))
         info = _find(hypervisor, options, lambda: stop.requested)
+        stack.enter_context(_reporting_state_error(options, info.uuid))
         stack.enter_context(lock_guest(options.state_dir, info))
         records = hypervisor.records(options.state_dir)
         first = records.load(info.uuid)
@@ -166,6 +167,19 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                     info.name,
                 )
                 return status.exit_code
+
+
+@contextmanager
+def _reporting_state_error(options: PrimaryOptions, uuid: str) -> Iterator[None]:
+    """Record a StateError for the supervisor of a dead engine, which then reports the guest as stranded. A guest could
+    cause other errors, and with an --unsafe option the replica may lack confirmed writes.
+    """
+    try:
+        yield
+    except StateError as error:
+        if not (options.unsafe_disk or options.unsafe_output):
+            failure.store_state_error(options.run_dir, uuid, problem_of(error))
+        raise
 
 
 def _unblock_output(hypervisor: Hypervisor, info: DomainInfo, *, engine_follows: bool) -> None:

@@ -1,6 +1,6 @@
-"""A failed attempt to protect a guest, and the file in which a primary that exits leaves one for its agent.
+"""A failed attempt to protect a guest, and the files in which a primary leaves one for its agent or supervisor.
 
-The agent cannot take that from the process, because systemd may have restarted it between two polls.
+They cannot take that from the process, because systemd may have restarted it between two polls.
 """
 
 from __future__ import annotations
@@ -9,9 +9,15 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from checkpointd.util import codec
+from checkpointd.util.atomic import put_volatile
 from checkpointd.util.problem import Problem
+
+# ns for which a state error counts. That is longer than systemd needs for the next attempt, and shorter than the
+# default --engine-restart-timeout, so only repeated errors cause a failover.
+STATE_ERROR_NS: Final = 5_000_000_000
 
 
 @codec.serializable
@@ -36,6 +42,22 @@ def store_exit(run_dir: Path, uuid: str, problem: Problem) -> None:
 def last_exit(run_dir: Path, uuid: str) -> Failure | None:
     """Return what store_exit() has last recorded. None: nothing, or it is being written."""
     return codec.load_if_valid(Failure, _file(run_dir, uuid))
+
+
+def store_state_error(run_dir: Path, uuid: str, problem: Problem) -> None:
+    """Record that a guest's primary exits because of its state directory. Does nothing if the write fails."""
+    with suppress(OSError):
+        put_volatile(_state_error_file(run_dir, uuid), codec.dumps(Failure(time.monotonic_ns(), problem)))
+
+
+def has_recent_state_error(run_dir: Path, uuid: str) -> bool:
+    """Return whether store_state_error() has recorded an error within STATE_ERROR_NS."""
+    last = codec.load_if_valid(Failure, _state_error_file(run_dir, uuid))
+    return last is not None and 0 <= time.monotonic_ns() - last.at_ns < STATE_ERROR_NS
+
+
+def _state_error_file(run_dir: Path, uuid: str) -> Path:
+    return run_dir / "state-errors" / uuid
 
 
 def _file(run_dir: Path, uuid: str) -> Path:

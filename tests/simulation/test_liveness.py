@@ -528,3 +528,23 @@ def test_intent_whose_write_has_failed_requests_no_term(monkeypatch: pytest.Monk
     bugs.trust_an_unsynced_intent(monkeypatch)
     with pytest.raises(ViolationError, match=r"^liveness:"):
         apply_all(Cluster(), commands)
+
+
+@pytest.mark.parametrize("condition", ["dead", "full", "unsynced"])
+def test_guest_of_a_pair_fails_over_if_no_engine_can_start_on_the_state_directory(condition: str) -> None:
+    commands = f"kill a engine; state-dir a {condition}"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+def test_engine_that_starts_after_a_transient_failure_of_the_state_directory_keeps_its_guest() -> None:
+    assert outcome(Pair(), "kill a engine; state-dir a dead; wait 10; state-dir a works") == ("serves", [])
+
+
+@pytest.mark.parametrize("attempts", [0, 1])
+def test_host_whose_primary_is_not_restarted_is_not_fenced(attempts: int) -> None:
+    world = Pair()
+    apply_all(world, "kill a engine; state-dir a dead" + "; start-primary a" * attempts)
+    world.host("a").primary_due_ns = None
+    world.apply("wait 60")
+    assert world.host("a").powered
+    assert world.host("b").domain is None

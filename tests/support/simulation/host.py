@@ -56,6 +56,7 @@ class Domain:
     pending_end: EndReason | None = None  # a shutdown that has become due during the suspension
     held: bool = False  # paused, which outlasts the engine
     handover: StoredHandover | None = None  # in the run directory
+    state_error_ns: int | None = None  # when a pair's primary last failed to start; in the run directory
     damaged: bool = False  # the guest has received an I/O error
     buffering: bool = False
     buffer: list[BufferedReply] = field(default_factory=list)

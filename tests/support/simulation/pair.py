@@ -173,6 +173,7 @@ class PairHost(Host):
             try:
                 self.engine = PairEngine(self, unprotected)
             except StateError:
+                self.domain.state_error_ns = self.world.now
                 self.restart_primary()
 
     def restart_primary(self) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import assert_never
 
+from checkpointd.daemon.failure import STATE_ERROR_NS
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.journal_superblock import EpochId
@@ -508,6 +509,11 @@ class Supervisor(Process):
             return
         if self._domain.end and isinstance(self._message, m.EngineLost):
             self._message = m.End(self._domain.end)
+        if isinstance(self._message, m.EngineLost):
+            failed_ns = self._domain.state_error_ns
+            stranded = self._domain.buffering and failed_ns is not None and self.loop.now - failed_ns < STATE_ERROR_NS
+            guest = m.GuestCondition.STRANDED if stranded else m.GuestCondition.RUNNING
+            self._message = replace(self._message, guest=guest)
         self._connection.maintain()
         self._connection.send(self._hello, self._message)
 

@@ -46,6 +46,7 @@ FINAL_MESSAGE_INTERVAL: Final = 1.0  # s
 SELF_SUSPENDED: Final = "the guest is suspended, but not by the engine (`checkpointd recover --force` resumes it)"
 AWAITS_DEVICE_MODEL: Final = "the guest is stalled, and its device model may hang"
 DEVICE_MODEL_LOST: Final = "the guest's device model has exited"
+RESTART_FAILS: Final = "the guest's output is blocked, and a new primary cannot use the state directory"
 
 
 class SupervisorState(Enum):
@@ -142,6 +143,7 @@ class DomainPolled:
     io_error: bool = False  # it has ended, and may have received an error from a volume before
     has_device_model: bool = False
     device_model_lost: bool = False
+    restart_fails: bool = False  # its output is blocked, and a new primary has just exited with a StateError
 
 
 @dataclass(frozen=True, slots=True)
@@ -427,6 +429,8 @@ class SupervisorMachine:
         if domain.device_model_lost:
             guest = GuestCondition.RUNNING if self._peer_fences else GuestCondition.STRANDED
             remarks = [DEVICE_MODEL_LOST]
+        if domain.restart_fails and self._peer_fences:  # in a cluster, the agent decides
+            guest, remarks = GuestCondition.STRANDED, [RESTART_FAILS]
         return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
 
     def _on_reply(self, message: Message) -> list[SupervisorInstruction]:

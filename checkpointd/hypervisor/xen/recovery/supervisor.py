@@ -33,7 +33,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, assert_never
 
-from checkpointd.daemon import host_config, logs
+from checkpointd.daemon import failure, host_config, logs
 from checkpointd.devices.block.capture.nbd_monitor import NbdMonitor
 from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.nbd_device import NbdDevices
@@ -322,7 +322,14 @@ class EngineMonitor:
             io_error=io_error,
             has_device_model=domain.has_device_model,
             device_model_lost=domain.has_device_model and self._has_lost_device_model(),
+            restart_fails=self._is_blocked_by_state_error(),
         )
+
+    def _is_blocked_by_state_error(self) -> bool:
+        if failure.has_recent_state_error(self._run_dir, self._uuid):
+            with contextlib.suppress(HypervisorError, OSError):
+                return unplug.is_blocked(self._run_dir, self._domid, self._uuid)
+        return False
 
     def _has_lost_device_model(self) -> bool:
         with contextlib.suppress(HypervisorError):

@@ -85,6 +85,14 @@ def blocked_outputs(run_dir: Path) -> list[OutputState]:
     ]
 
 
+def is_blocked(run_dir: Path, domid: int, uuid: str) -> bool:
+    """Return whether the guest has interfaces, and all of them must stay blocked. Raises HypervisorError."""
+    state = output_state.load(output_state.path_of(run_dir, domid))
+    if state is None or state.uuid != uuid or state.may_unplug or not state.links:
+        return False
+    return all(tc.is_redirected(link.index) for link in state.links.values())
+
+
 def _was_unplugged_manually(state: OutputState) -> bool:
     """Return whether an operator has removed checkpointd's tc filters from all of the guest's interfaces."""
     present = [link.index for link in state.links.values() if tc.name_of(link.index) is not None]

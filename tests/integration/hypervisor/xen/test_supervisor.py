@@ -5,24 +5,30 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
+from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.devices.net import state as output_state
-from checkpointd.devices.net.state import OutputState
+from checkpointd.devices.net import tc
+from checkpointd.devices.net.state import OutputState, PluggedInterface
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import engine_state
-from checkpointd.hypervisor.xen.recovery.machine import CleanupDone
+from checkpointd.hypervisor.xen.recovery.machine import CleanupDone, EngineDied, SendToPeer, SessionStarted
 from checkpointd.hypervisor.xen.recovery.supervisor import POLLS_PER_TICK, TICK, EngineMonitor
+from checkpointd.primary import main
+from checkpointd.primary.reload import Reloader
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import OwnershipError
+from checkpointd.util.errors import CheckpointdError, HypervisorError, OwnershipError, StateError
 from checkpointd.util.proc import ProcessWatch, identify
 from checkpointd.wire.messages import (
     End,
@@ -407,3 +413,57 @@ def test_undestroyable_ioreq_server_is_reported_as_stranded(rig: Rig, host: Prim
     assert {message.guest for message in received(rig, EngineLost)} == {GuestCondition.STRANDED}
     (host.domain.directory / f"fail-ioreq-{SERVER}").unlink()
     until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RUNNING, "the guest runs")
+
+
+@pytest.mark.parametrize(
+    ("case", "stranded"),
+    [
+        ("no lock", True),
+        ("no epochs", True),
+        ("not restarted", False),
+        ("no longer restarted", False),
+        ("error that a guest can cause", False),
+        ("unsafe_disk", False),
+        ("unsafe_output", False),
+        ("no replica", False),
+        ("unplugged manually", False),
+        ("no interface", False),
+        ("cluster", False),
+    ],
+)
+def test_blocked_guest_is_stranded_while_new_primaries_fail_on_the_state_directory(
+    host: PrimaryHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, *, stranded: bool
+) -> None:
+    now_ns, state_dir = time.monotonic_ns(), tmp_path / "state"
+    monkeypatch.setattr(time, "monotonic_ns", lambda: now_ns)
+    monkeypatch.setattr(tc, "is_redirected", lambda _: case != "unplugged manually")
+    links = {} if case == "no interface" else {"vif": PluggedInterface(7, owns_clsact=True)}
+    output = OutputState(identify(), UUID, "shop", DOMID, may_unplug=case == "no replica", links=links)
+    output_state.store(output_state.path_of(host.run_dir, DOMID), output)
+    if case == "no lock":
+        state_dir.write_text("not a directory")
+    if case != "not restarted":
+        unsafe: dict[str, Any] = {case: True} if case.startswith("unsafe") else {}
+        options = PrimaryOptions(uuid=UUID, state_dir=state_dir, run_dir=host.run_dir, **unsafe)
+        error = HypervisorError if case == "error that a guest can cause" else StateError
+        with (
+            patch.multiple(
+                main,
+                choose_hypervisor=lambda *_: Mock(records=OwnershipStore),
+                _find=lambda *_: Mock(uuid=UUID),
+                _protect=Mock(side_effect=error("It has failed.")),
+            ),
+            pytest.raises(CheckpointdError),
+        ):
+            main.run_primary(Reloader(lambda _: options, {}))
+    now_ns += (6 if case == "no longer restarted" else 2) * 10**9
+    with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as process:
+        dead = identify(process.pid)
+        process.kill()
+    monitor = EngineMonitor(dead, DOMID, UUID, host.run_dir, None, host.domain, timeout=TIMEOUT, connect=NO_CONNECT)
+    monitor._handle(SessionStarted(fences=case != "cluster"))
+    monitor._handle(EngineDied())
+    (step,) = monitor._machine.handle(monitor._poll_domain(), 0)
+    assert isinstance(step, SendToPeer)
+    assert isinstance(step.message, EngineLost)
+    assert step.message.guest is (GuestCondition.STRANDED if stranded else GuestCondition.RUNNING)
