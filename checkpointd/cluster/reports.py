@@ -1,4 +1,4 @@
-"""What an agent observes on its host. The same report goes to its reconciler, to the other agents and to `status`.
+"""The reports in which an agent describes its host to its reconciler, to the other agents and to `status`.
 
 Hosts of adjacent releases exchange reports, so decoding is lenient and a new field needs a default. A report contains
 no value that changes while nothing happens, so an unchanged report need not be sent again.
@@ -24,7 +24,7 @@ from checkpointd.util.problem import Problem
 
 
 class EngineState(StrEnum):
-    """The guest's primary on this host."""
+    """The state of a guest's primary on the reporting host."""
 
     UNRESPONSIVE = "unresponsive"  # the process exists, and is starting, exiting or hung
     SYNCING = "syncing"  # also while it connects for the first time
@@ -34,7 +34,7 @@ class EngineState(StrEnum):
 
 
 class ReplicaState(StrEnum):
-    """The guest's replica in this host's secondary."""
+    """The state of a guest's replica in the reporting host's secondary."""
 
     UNRESPONSIVE = "unresponsive"  # the secondary does not respond, or has quarantined what may be a replica
     SYNCING = "syncing"  # no epoch is committed
@@ -49,7 +49,7 @@ class ReplicaState(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoleReport:
-    """What the reports of both daemons take from their GuestStatus."""
+    """The fields that the reports of a primary and of a replica share. They come from the daemon's GuestStatus."""
 
     guest_state: GuestState = GuestState.PROTECTED  # with `problem`, the verdict; it can only worsen the role's state
     problem: Problem | None = None
@@ -86,7 +86,7 @@ class ReplicaReport(RoleReport):
 
 
 class LearnerState(StrEnum):
-    """The copy of the guest's disks to its learner."""
+    """The progress of the copy of a guest's disks to its learner."""
 
     SYNCING = "syncing"  # also while it connects, or is queued
     CAUGHT_UP = "caught-up"  # only recent writes remain. For a stopped guest: the final disks are durable there
@@ -96,7 +96,7 @@ class LearnerState(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerReport:
-    """On the owner, from StartLearner until StopLearner."""
+    """The owner's report of the copy of a guest's disks to its learner. It exists from StartLearner to StopLearner."""
 
     host: HostId
     term: int
@@ -108,14 +108,14 @@ class LearnerReport:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeReport:
-    """One volume of the guest. The values are bytes, and are coarsely rounded."""
+    """The amounts of data on one volume, from which the size of a sync is estimated. In bytes, coarsely rounded."""
 
     allocated: int  # not known to be holes
     dirty: Mapping[str, int] = field(default_factory=dict)  # written here since the sync point of each session
 
 
 class CopyState(StrEnum):
-    """The volumes of a stopped guest on one host. The first one that applies to any volume counts."""
+    """The condition of a stopped guest's volumes on one host: the first member that applies to any of them."""
 
     MODIFIED = "modified"  # replaced or written to outside checkpointd
     UNAVAILABLE = "unavailable"  # incomplete, missing, unreadable or without evidence
@@ -126,7 +126,7 @@ class CopyState(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True)
 class CopyReport:
-    """The result of verifying those volumes."""
+    """The result of verifying a stopped guest's volumes on one host."""
 
     state: CopyState
     generation: str  # Ownership.complete_generation
@@ -143,7 +143,7 @@ class StoredRecord:
 
     @classmethod
     def of(cls, ownership: Ownership) -> StoredRecord | None:
-        """Return the report; None: the guest is not in the cluster, so its terms are unrelated to those in etcd."""
+        """Return the reported part of `ownership`; None for a guest of a pair, whose terms are unrelated to etcd's."""
         if ownership.arbiter is ArbiterKind.PAIR:
             return None
         return cls(ownership.host, ownership.term_record, ownership.intent)
@@ -164,7 +164,7 @@ class StoredRecord:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestReport:
-    """One guest on one host."""
+    """The state of one guest on one host: its adopted record, its domain, its daemons and its volumes."""
 
     stored: StoredRecord | None = None  # None: this host has adopted no record of the guest
     restored: bool = False  # the ownership record was restored from a backup, or is unreadable
@@ -204,7 +204,7 @@ class GuestReport:
 
     @property
     def has_lost_guest(self) -> bool:
-        """Whether the guest of this owner has ended with its host, so that its last writes are unverified."""
+        """Whether this owner has lost the guest in a host crash or reboot, so that its last writes are unverified."""
         return self.domain is DomainState.ABSENT and (not self.permitted or self.end is EndReason.HOST_LOST)
 
     @property
@@ -231,7 +231,7 @@ class GuestReport:
 
     @property
     def is_protecting(self) -> bool:
-        """Whether this host has its part of the evidence for `protected`."""
+        """Whether this host's primary or replica reports the guest as protected, and nothing here blocks a failover."""
         role = self.engine if self.domain is DomainState.RUNNING else self.replica
         if role is None or role.state not in (EngineState.PROTECTED, ReplicaState.STANDBY):
             return False
@@ -255,7 +255,7 @@ class Route:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberReport:
-    """One voting member of etcd, as probed from one host."""
+    """The result of one host's probe of one voting member of etcd."""
 
     name: str  # in etcd; only for messages
     local: bool | None = None  # it has an address of this host; None: unknown, or its peer URL has a host name
@@ -270,7 +270,7 @@ class MemberReport:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostReport:
-    """One host, and every guest of the cluster of which it has a record, a domain or a replica."""
+    """An agent's report of its host, and of each cluster guest that has a record, a domain or a replica there."""
 
     version: str = ""  # of checkpointd
     secondary_ready: bool = False  # its secondary accepts sessions

@@ -19,7 +19,7 @@ from checkpointd.util.problem import Problem
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """All that the reconciler decides by."""
+    """The reconciler's input: the content of etcd, and the reports of this host and of the other hosts."""
 
     host: HostId  # this host
     # The last content of etcd, with the results of this agent's own writes. It may be out of date. A record in it never
@@ -37,9 +37,10 @@ class View:
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSwap:
-    """Replace the guest's record if it equals `old` and the cluster is not frozen. The outcome is the record in a later
-    View. A compare-and-swap that has failed with a Problem may still be applied, so only another record proves that it
-    has lost.
+    """Replace the guest's record in etcd with `new`, if it equals `old` and the cluster is not frozen.
+
+    The outcome is the record in a later View. A compare-and-swap that has failed with a Problem may still be applied,
+    so only another record proves that it has lost.
     """
 
     uuid: str
@@ -49,7 +50,7 @@ class CompareAndSwap:
 
 @dataclass(frozen=True, slots=True)
 class UpdateSpec:
-    """Replace the guest's spec if it equals `old`."""
+    """Replace the guest's spec in etcd with `new`, if it still equals `old`."""
 
     uuid: str
     old: GuestSpec
@@ -69,7 +70,7 @@ class Freeze:
 
 @dataclass(frozen=True, slots=True)
 class StoreIntent:
-    """As the owner: store that a compare-and-swap to `term` may be sent."""
+    """As the owner: store on this host's disk that it is about to send a compare-and-swap that begins `term`."""
 
     uuid: str
     term: int
@@ -78,7 +79,7 @@ class StoreIntent:
 @dataclass(frozen=True, slots=True)
 class ClaimDisks:
     """As either host of a stopped guest: verify the volumes of `disks` again, and make them bootable. Only then store
-    that a compare-and-swap to `term` may be sent.
+    the intent to send a compare-and-swap that begins `term`.
     """
 
     uuid: str
@@ -88,10 +89,10 @@ class ClaimDisks:
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """Store a record that is or was in etcd, and update the ownership record and the start gate's permit to match.
+    """Store on this host a record that is or was in etcd, and update the ownership record and the start gate's permit.
 
-    `peer`: the standby if this host is the owner, otherwise the owner; None: there is none. A claim that has won is
-    adopted by Promote instead.
+    `peer` is the standby if this host is the owner, otherwise the owner, and None if there is no such host. The record
+    with which this host's claim has won is adopted by Promote instead.
     """
 
     uuid: str
@@ -101,7 +102,7 @@ class Adopt:
 
 @dataclass(frozen=True, slots=True)
 class Unmanage:
-    """Remove the cluster's part of the ownership record. From then on the rules of a pair apply to the guest."""
+    """Take the guest out of the cluster in this host's ownership record. From then on the rules of a pair apply."""
 
     uuid: str
 
@@ -143,8 +144,8 @@ class StopEngine:
 
 @dataclass(frozen=True, slots=True)
 class StartLearner:
-    """Begin to copy the guest's disks to `host`, for which PrepareStandby has succeeded. Completes without waiting for
-    the copy, which serves the adopted term, and is shown in GuestReport.learner.
+    """Begin to copy the guest's disks to `host`, for which PrepareStandby has succeeded. The action does not wait for
+    the copy. The copy belongs to the adopted term, and GuestReport.learner shows its progress.
     """
 
     uuid: str
@@ -154,14 +155,14 @@ class StartLearner:
 
 @dataclass(frozen=True, slots=True)
 class StopLearner:
-    """End that copy, and clear its report. The learner's volumes stay, as the basis of a resync."""
+    """Stop copying the guest's disks to its learner, and clear the report. The learner keeps its volumes."""
 
     uuid: str
 
 
 @dataclass(frozen=True, slots=True)
 class UnblockOutput:
-    """Release the guest's output, and stop buffering it. No engine is running."""
+    """Release the guest's network output, and stop buffering it. Issued only while the guest has no engine."""
 
     uuid: str
 
@@ -178,7 +179,7 @@ class StartSwitchover:
 
 @dataclass(frozen=True, slots=True)
 class BootGuest:
-    """Create the guest's domain from its disks, with the definition lifecycle.to_boot()."""
+    """Create the guest's domain from its disks, with the definition that lifecycle.to_boot() returns for `spec`."""
 
     uuid: str
     spec: GuestSpec
@@ -193,21 +194,21 @@ class ShutDownGuest:
 
 @dataclass(frozen=True, slots=True)
 class CrashGuest:
-    """End a domain whose device model has exited, with the reason `crash`."""
+    """Mark the guest's domain as crashed, because its device model has exited."""
 
     uuid: str
 
 
 @dataclass(frozen=True, slots=True)
 class CompleteShutdown:
-    """Restart or destroy an ENDED domain, according to its configuration."""
+    """Restart or destroy a domain that has shut down (DomainState.ENDED), according to its configuration."""
 
     uuid: str
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeGuest:
-    """Let a domain run again that PauseGuest or a handover has stopped. No engine is running."""
+    """Resume a domain that PauseGuest or a handover has stopped. Issued only while the guest has no engine."""
 
     uuid: str
 
@@ -231,8 +232,8 @@ class ClaimWithoutMemory:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Have the secondary stop acknowledging, commit, sync the disks, and store its claim. It refuses unless it has a
-    replica of `term`. After HANDOVER it does this without a command.
+    """Have the secondary stop acknowledging, commit, sync the disks, and store its claim. The secondary refuses unless
+    it has a replica of `term`. After a HANDOVER message it claims the guest without this action.
     """
 
     uuid: str
@@ -256,7 +257,7 @@ class CancelPromotion:
 
 @dataclass(frozen=True, slots=True)
 class DropReplica:
-    """Have the secondary drop a replica of a term before `term`. The volumes stay, as the basis of a resync."""
+    """Have the secondary drop the guest's replica if its term is before `term`. The volumes stay, for a resync."""
 
     uuid: str
     term: int
@@ -267,14 +268,14 @@ class DropReplica:
 
 @dataclass(frozen=True, slots=True)
 class PauseGuest:
-    """Pause the stale domain."""
+    """Pause the domain that a former owner still has after another host has taken the guest over."""
 
     uuid: str
 
 
 @dataclass(frozen=True, slots=True)
 class DestroyGuest:
-    """Destroy a stale domain, or the owner's on request. The volumes stay, as the basis of a resync."""
+    """Destroy the guest's domain on a former owner, or on the owner if that was requested. The volumes stay."""
 
     uuid: str
     # The secondary first retains its pages for the next replica. While that lasts, the action has no effect.
@@ -313,12 +314,13 @@ Action: TypeAlias = (
 
 
 def needs_new_read(action: Action) -> bool:
-    """Return whether the agent executes an action only if it is decided again after a new read of etcd.
+    """Return whether the agent must read etcd again, and execute the action only if the reconciler then repeats it.
 
     A claim without quorum would block the guest until etcd is back. The removal of a standby that is sent during an
     outage would be applied after it, when the standby works again. A freeze needs an operator, and the record that
     seems to be missing from etcd may have been written since the last read. Unmanage and a switchover are final, and
-    their command may have withdrawn its request. A guest has its turn only if no other one has requested it meanwhile.
+    their command may have withdrawn its request. A guest has its turn to move only if no other guest has requested the
+    turn meanwhile.
     """
     if isinstance(action, CompareAndSwap):
         return action.old.standby is not None and (action.new.owner, action.new.standby) == (action.old.owner, None)

@@ -11,20 +11,22 @@ from checkpointd.util.problem import Problem
 
 @dataclass(slots=True)
 class Attempts:
-    """The attempts of one guest's owner. No decision of the agent depends on them."""
+    """Tracks the owner's failed attempts to protect one guest. It is only reported; no decision depends on it."""
 
     last_failure: Failure | None = None  # since the guest was last protected or booted
     _term: int = 0  # the adopted one; 0: this host does not run the guest as its owner
     _protected_term: int = 0  # a failure in it is a loss of protection, and no failed attempt
     _failed_term: int = 0
-    _exit: Failure | None = None  # the last one that was reported
+    _exit: Failure | None = None  # the last error exit of a primary that this host has reported
 
     @property
     def has_failed_in_term(self) -> bool:
         return self._failed_term == self._term
 
     def observe(self, local: GuestReport, now: int) -> None:
-        """Take this host's report of the guest, in any role."""
+        """Update the state from this host's report of the guest. Records a new error exit of the primary, and clears
+        the last failure once the guest is protected, or no longer runs here.
+        """
         if local.engine_exit and local.engine_exit != self._exit:
             self._exit = local.engine_exit
             self.failed(self._exit.problem, now)  # before `_term` is set, so that an old exit is ignored

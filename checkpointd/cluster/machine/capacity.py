@@ -1,6 +1,6 @@
 """Predicts whether every guest would get a standby again after the loss of one host. Pure.
 
-Only memory counts. A failover needs none, because the guest runs in that of its replica.
+Only memory counts. The failover itself needs none, because the guest continues in its replica's memory.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from checkpointd.util.problem import Problem
 
 
 class Shortage(NamedTuple):
-    """The consequence of one host's loss."""
+    """The guests that would find no new standby after the loss of one host, and the warning about that."""
 
     guests: tuple[str, ...]  # the UUIDs of those that would stay unprotected
     problem: Problem
 
 
 def shortages(state: ClusterState, reports: Mapping[HostId, HostReport]) -> list[Shortage]:
-    """Return one entry for each host whose loss would leave a guest without room, ordered by the host's name.
+    """Return one entry for each host whose loss would leave no memory for some guest's new standby, by host name.
 
     A guest for which no other host would remain is not listed. That is inherent in a cluster of two hosts, and the
     status already shows a host that is down or drained.
@@ -42,7 +42,9 @@ def shortages(state: ClusterState, reports: Mapping[HostId, HostReport]) -> list
 
 
 def _without_room(lost: HostId, state: ClusterState, reports: Mapping[HostId, HostReport]) -> Iterator[str]:
-    """Place the guests as their owners would. The owners keep no order, so assume a bad one: the largest guest last."""
+    """Yield the UUIDs of the guests for whose new standby no host would have the memory after the loss of `lost`. The
+    owners place their guests in no fixed order, so this assumes a bad one: the largest guest last.
+    """
     affected = {}
     for uuid, guest in state.guests.items():
         record = guest.record

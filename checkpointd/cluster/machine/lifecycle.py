@@ -30,9 +30,10 @@ def is_to_run(spec: GuestSpec) -> bool:
 
 
 def stop(guest: Guest, *, has_domain: bool = False, with_cluster: bool = False) -> GuestSpec:
-    """Request that the guest stops. `with_cluster`: until `cluster start`, unless it was stopped before. Idempotent.
+    """Return the guest's spec with a request to stop it. Idempotent.
 
-    `has_domain`: its owner reports one. The spec does not reflect `xl create` until that domain runs.
+    With `with_cluster`, `cluster start` boots the guest again, unless it was stopped before. `has_domain` is whether
+    the owner reports a domain, because the spec does not reflect `xl create` until that domain runs.
     """
     spec = replace(start_handled(guest.spec), failure=None)
     spec = replace(spec, starts_with_cluster=with_cluster and (spec.starts_with_cluster or is_to_run(spec)))
@@ -44,7 +45,7 @@ def stop(guest: Guest, *, has_domain: bool = False, with_cluster: bool = False) 
 
 
 def start(spec: GuestSpec) -> GuestSpec:
-    """Request that the guest runs. A shutdown may have begun inside the guest, so it becomes a restart.
+    """Return the spec with a request that the guest runs. A requested shutdown may have begun, so it becomes a restart.
 
     The request is also needed if the guest is to run already: it may have powered off since its owner's last write.
     """
@@ -55,13 +56,15 @@ def start(spec: GuestSpec) -> GuestSpec:
 
 
 def configure(spec: GuestSpec, change: Change, standby: HostId) -> GuestSpec:
-    """Request a new definition, which `standby` has accepted. A guest that runs is restarted."""
+    """Return the spec with a request for a new definition, which `standby` has accepted. A running guest restarts."""
     shutdown = Shutdown.RESTART if is_to_run(spec) else spec.shutdown
     return replace(spec, change=change, shutdown=shutdown, next_standby=standby, move_to=None, failure=None)
 
 
 def move(spec: GuestSpec, target: HostId) -> GuestSpec:
-    """Request a switchover. The operator's choice of another host replaces the return to a drained one."""
+    """Return the spec with a request for a switchover to `target`. If a drain has moved the guest from another host
+    than `target`, `undrain --return-guests` no longer moves it back.
+    """
     return replace(spec, move_to=target, drained_from=target if spec.drained_from == target else None)
 
 
@@ -72,13 +75,15 @@ def returns_to(guest: Guest, host: HostId) -> bool:
 
 
 def withdraw_unprotect(guest: Guest, before: GuestSpec) -> GuestSpec:
-    """Undo `unprotect`, unless the record is the one in which the owner takes the guest out of the cluster."""
+    """Return the spec from `before` an `unprotect`, to withdraw that request. Return the present spec if it is too
+    late, because the record already lets the owner take the guest out of the cluster.
+    """
     is_final = guest.record.standby is None and guest.record.cause is Cause.STANDBY
     return guest.spec if is_final or guest.spec.desired is not Desired.UNMANAGED else replace(before, move_to=None)
 
 
 def withdraw_start(guest: Guest, cause: Problem | None = None) -> GuestSpec:
-    """Undo start(), unless the guest has booted and has a standby: then it must be able to fail over.
+    """Return the spec with start() undone. A guest that has booted and has a standby keeps its present spec.
 
     A boot may be in progress, so this requests a shutdown. `cause`: why the guest has not booted, if that is known.
     """
@@ -91,8 +96,8 @@ def withdraw_start(guest: Guest, cause: Problem | None = None) -> GuestSpec:
 
 
 def withdraw_change(guest: Guest) -> GuestSpec:
-    """Undo the change of configure(), unless the guest may have booted with it. Its shutdown may have begun, so the
-    restart stays.
+    """Return the spec without the new definition from configure(), unless the guest may have booted with it. The
+    request for a restart stays, because the guest's shutdown may have begun.
     """
     return replace(guest.spec, change=None) if guest.spec.shutdown else guest.spec
 
@@ -127,14 +132,18 @@ def cancelled(spec: GuestSpec, failure: Problem) -> GuestSpec:
 
 
 def on_owner(spec: GuestSpec, owner: HostId) -> GuestSpec:
-    """Return the spec without a change that adds disks whose data is on another host."""
+    """Return the spec as it applies on `owner`. A pending change that adds or resizes disks is dropped and marked as
+    failed if it was checked on another host, because the data of those disks is there.
+    """
     if spec.change_host not in (None, owner):
         return replace(spec, change=None, failure=problems.CHANGE_AFTER_MOVE)
     return spec
 
 
 def with_origin(spec: GuestSpec, owner: HostId, hosts: Mapping[HostId, Host]) -> GuestSpec:
-    """Return the spec with `drained_from` up to date. Of two hosts that are drained together, the first counts."""
+    """Return the spec with `drained_from` naming the drained host that the guest is leaving, or cleared once it is back
+    there. If the guest passes through two drained hosts, the field keeps the first.
+    """
     drained = {id_ for id_, host in hosts.items() if host.drain}
     if owner in drained:
         return spec if spec.drained_from in drained else replace(spec, drained_from=owner)
@@ -147,7 +156,9 @@ def to_boot(spec: GuestSpec) -> DomainInfo:
 
 
 def running(spec: GuestSpec, info: DomainInfo | None, *, has_standby: bool) -> GuestSpec:
-    """Return the spec of a guest whose domain runs. `info`: of that domain; None: not known yet."""
+    """Return the spec updated for a domain that runs: with its definition, and without the requests that its boot has
+    completed. `info` describes that domain, and is None if it is not known yet.
+    """
     spec = replace(spec, desired=Desired.RUNNING, ended=None)
     if info and (info.name, info.config, info.disks) != (spec.name, spec.info.config, spec.info.disks):
         spec = replace(spec, info=info)

@@ -22,7 +22,7 @@ SHUTDOWN_WAIT: Final = 20 * SECOND
 
 
 class MoveQueue:
-    """The turns of all guests, as one agent has observed them."""
+    """Tracks which guests have requested the turn for a planned move, and when each request expires."""
 
     def __init__(self) -> None:
         self.turns: dict[str, int] = {}  # by UUID: from when each turn is ignored
@@ -30,7 +30,7 @@ class MoveQueue:
         self._since: dict[tuple[str, int], int] = {}  # by UUID and `move_term`
 
     def observe(self, view: View, now: int, busy: AbstractSet[str]) -> None:
-        """Begin a step. `busy`: the guests with an action in progress."""
+        """Recompute `turns` from the specs in `view`, before a step. `busy`: the guests with an action in progress."""
         before, self._since, self.turns = self._since, {}, {}
         if self.requesting not in busy:
             self.requesting = None

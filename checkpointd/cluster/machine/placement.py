@@ -1,4 +1,4 @@
-"""Which hosts can be a guest's standby, and in which order the owner asks them. Pure.
+"""Ranks the hosts that can be a guest's standby, in the order in which the owner asks them. Pure.
 
 There is no scheduler: each owner decides for its guests, from the other hosts' reports. The order is only a preference,
 because the standby's own admission is final.
@@ -33,8 +33,9 @@ def memory_bytes(spec: GuestSpec) -> int:
 
 
 def bytes_to_sync(spec: GuestSpec, source: Mapping[str, VolumeReport], target: Mapping[str, VolumeReport]) -> int:
-    """Estimate what a sync between two hosts has to compare or copy: the memory, and for each disk what either host has
-    written since a shared sync point. Without one, it is what the source has allocated, or else the entire disk.
+    """Estimate the bytes that a sync between two hosts has to compare or copy. That is the memory, and for each disk
+    what either host has written since a shared sync point. Without such a point, it is what the source has allocated,
+    or the entire disk if the source reports no volume.
     """
     total = memory_bytes(spec)
     for disk, size in spec.info.disks.items():
@@ -45,12 +46,14 @@ def bytes_to_sync(spec: GuestSpec, source: Mapping[str, VolumeReport], target: M
 
 
 def sync_time(size: int, sync_rate: int | None) -> int:
-    """Estimate the nanoseconds that `size` bytes take. `sync_rate`: the option, in bytes/s."""
+    """Estimate the nanoseconds that a sync of `size` bytes takes. `sync_rate` is the --sync-rate in bytes/s, if set."""
     return size * SECOND // min(sync_rate or LINK_RATE, LINK_RATE)
 
 
 class Placement:
-    """The load of the hosts in one View, including the standbys that their reports do not show yet."""
+    """Ranks the candidates for a standby in one View. It accounts for the memory of standbys and learners that were
+    chosen, and that their hosts' reports do not show yet.
+    """
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -64,7 +67,7 @@ class Placement:
                 self._promised[guest.spec.learner] += memory_bytes(guest.spec)
 
     def reserve(self, host: HostId, spec: GuestSpec) -> None:
-        """Count a standby that has been chosen and has no replica yet."""
+        """Count a chosen standby that has no replica yet against the host's free memory and PREPARING_MAX."""
         self._preparing[host] += 1
         self._promised[host] += memory_bytes(spec)
 
@@ -119,7 +122,9 @@ class Placement:
         return report.free_memory - self._promised[host] if report else 0
 
     def has_capacity(self, host: HostId, uuid: str) -> bool:
-        """Return whether this host may be asked now. One that has the guest's volumes always may."""
+        """Return whether `host` may be asked to prepare a standby now: it is preparing fewer than PREPARING_MAX, or it
+        already has the guest's volumes.
+        """
         return self._preparing[host] < PREPARING_MAX or bool(self.report(host, uuid).volumes)
 
     def report(self, host: HostId, uuid: str) -> GuestReport:
@@ -128,7 +133,9 @@ class Placement:
         return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT
 
     def _handed_over_by(self, uuid: str) -> HostId | None:
-        """Return the former owner after a planned switchover. After a failover or a yield, it is probably faulty."""
+        """Return the former owner if a planned switchover has begun this term. Return None after a failover or a yield,
+        because that host is probably faulty.
+        """
         record = self._view.cluster.guests[uuid].record
         is_planned = record.cause is Cause.SWITCHOVER and not self.report(record.owner, uuid).by_yield
         return record.previous if is_planned else None
@@ -143,7 +150,9 @@ class Placement:
         return self.report(host, uuid).domain is not DomainState.ABSENT
 
     def _is_copying(self, uuid: str, owner: HostId) -> bool:
-        """A guest whose owner is down must not keep others waiting."""
+        """Return whether the guest runs on `owner`, and its first sync is starting or in progress. Only then is its
+        standby reserved, so that a guest whose owner is down does not keep others waiting.
+        """
         report = self.report(owner, uuid)
         starting = report.engine is None or report.engine.state in (EngineState.UNRESPONSIVE, EngineState.SYNCING)
         return report.domain is DomainState.RUNNING and starting

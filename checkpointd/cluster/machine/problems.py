@@ -58,12 +58,14 @@ MOVE_QUEUED: Final = Problem("move-queued", "The move waits until another guest 
 
 
 def drain_blocked(refusal: Problem | None) -> Problem:
-    """`refusal`: why the last attempt has failed; None: no host could be asked."""
+    """Return the problem of a guest that cannot leave its drained owner. `refusal` is why the last attempt has failed,
+    or None if no host could be asked.
+    """
     return _drain_blocked("The guest cannot leave its drained host, because no other host is available.", refusal)
 
 
 def standby_drained(host: str, refusal: Problem | None) -> Problem:
-    """`refusal`: as for drain_blocked()."""
+    """Return the problem of a guest whose drained standby cannot be replaced. `refusal`: as for drain_blocked()."""
     return _drain_blocked(f"The standby {host} is drained, and stays until another host can replace it.", refusal)
 
 
@@ -82,7 +84,9 @@ def awaiting_host(host: str, other: str) -> Problem:
 
 
 def etcd_restored(name: str, adopted: TermRecord, found: TermRecord | None) -> Problem:
-    """`found`: the record in etcd, which is missing or does not follow the one that this host has adopted."""
+    """Return the problem that freezes the cluster when etcd has lost the `adopted` record of the guest `name`. `found`
+    is the record that etcd has instead, if any.
+    """
     what = "no record" if found is None else f"a different record, of term {found.term},"
     return Problem(
         "etcd-restored",
@@ -127,7 +131,7 @@ def crash_loop(crashes: int, delay_s: int) -> Problem:
 
 
 def no_standby(refusal: Problem | None) -> Problem:
-    """`refusal`: why the last attempt has failed; None: no host could be asked."""
+    """Return the problem of a guest without a standby. `refusal` is why the last candidate has failed, if any has."""
     if refusal is None:
         return Problem("no-standby", "No other host is ready to be the standby.")
     return Problem("no-standby", refusal.message, refusal.hint)
@@ -142,7 +146,7 @@ def standby_lost(host: str) -> Problem:
 
 
 def with_cause(problem: Problem, cause: Problem | None) -> Problem:
-    """Append the message of `cause`. Its hint is omitted, because that of a daemon is for a pair."""
+    """Return `problem` with the message of `cause` appended. The hint of `cause` is omitted: it is meant for a pair."""
     return Problem(problem.code, f"{problem.message} {cause.message}", problem.hint) if cause else problem
 
 
@@ -161,7 +165,7 @@ def engine_failed(host: str) -> Problem:
 
 
 def action_overdue(doing: str) -> Problem:
-    """`doing`: a clause such as "starting its primary"."""
+    """Return the problem of a guest whose action takes too long. `doing` is a clause such as "starting its primary"."""
     return Problem(
         "action-overdue",
         f"The agent is still {doing}, and does nothing else for the guest meanwhile.",

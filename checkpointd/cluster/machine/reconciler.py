@@ -1,4 +1,4 @@
-"""The agent's decisions: from a View to the next action for each guest. Pure: no I/O and no clock.
+"""Decides the agent's next action for each guest from a View of the cluster. Pure: no I/O and no clock.
 
 Each step starts again from the guest's spec, its record and the hosts' reports, and returns the first action that is
 missing. Only timers, back-offs and an unpublished override are kept in memory. These rules depend on none of them
@@ -74,25 +74,25 @@ _FINAL_ENDS: Final = (*_REQUESTED_ENDS, *CRASHES)  # the next boot needs a new t
 
 @dataclass(slots=True)
 class _TermMemory:
-    """What is remembered about a guest until this host adopts another record."""
+    """The reconciler's timers, retries and flags for one guest. They are reset when this host adopts a new term."""
 
     term: int = 0
     timers: dict[str, int] = field(default_factory=dict)  # since when each condition has held
     retries: dict[type[a.Action], tuple[a.Action, Backoff]] = field(default_factory=dict)  # the last of each type
     _: KW_ONLY
     standby_failed: bool = False  # the standby has failed, and that has been counted
-    learner_failed: bool = False  # likewise
+    learner_failed: bool = False  # the same for the learner
     unfit: bool = False  # by the engine's last reply, this host may be unable to run the guest
     engine_starts: int = 0
     promotion_cancelled: bool = False
     next_shutdown_request: int = 0
-    failed_boot: tuple[GuestSpec, Problem] | None = None  # with a new definition, until that is cancelled
+    failed_boot: tuple[GuestSpec, Problem] | None = None  # a failed boot with a new definition, until it is cancelled
     override: TermRecord | None = None  # a forced term that is to be published, even if its host becomes unreachable
 
 
 @dataclass(slots=True)
 class _Memory:
-    """What is remembered about a guest. An agent that restarts without it only waits or retries once more."""
+    """The reconciler's state for one guest across terms. It is not stored: a restart only repeats a wait or a retry."""
 
     in_term: _TermMemory = field(default_factory=_TermMemory)
     choice: ChoiceMemory = field(default_factory=ChoiceMemory)
@@ -108,7 +108,7 @@ class _Memory:
     deadline: int | None = None
 
     def host_failed(self, spec: GuestSpec, host: HostId, now: int, why: Problem, first: int = BACKOFF_FIRST) -> None:
-        """Count a refusal, or the failure of a standby or a learner. A switchover to that host fails with it."""
+        """Count that `host` has refused the guest, or failed as its standby or learner. Fails a switchover to it."""
         self.choice.failed(host, now, why, first)
         if spec.move_to == host:
             self.move_failure = why
@@ -151,7 +151,7 @@ class Reconciler:
         return actions
 
     def completed(self, action: a.Action, problem: Problem | None, now_ns: int) -> None:
-        """Take the result of an action that step() has returned. `problem`: why it has failed."""
+        """Record the result of an action that step() has returned. `problem` is why it has failed, or None."""
         memory = self._memory.setdefault(action.uuid, _Memory())
         in_term = memory.in_term
         match action:
@@ -188,11 +188,11 @@ class Reconciler:
         in_term.retries[type(action)] = action, retry
 
     def read_completed(self, began_ns: int, now_ns: int, *, quorum: bool) -> None:
-        """Take the duration and the result of a read of etcd, before the step that uses it."""
+        """Record the duration and the result of a read of etcd. Call this before the step that uses the read."""
         self._grace.observe(began_ns, now_ns, succeeded=quorum)
 
     def deadline(self) -> int | None:
-        """Return when step() is due even if nothing changes. None: no timer is running."""
+        """Return the time at which step() must be called even if the View is unchanged; None if no timer is running."""
         return self._deadline
 
     def problem(self, uuid: str) -> Problem | None:
@@ -212,7 +212,9 @@ class Reconciler:
 
 
 def _is_due(memory: _Memory, action: a.Action, now: int) -> bool:
-    """Return whether an action may be issued now. If it is a repetition, report its last failure and set the timer."""
+    """Return whether an action may be issued now, which is not the case during the back-off before its retry. For a
+    retry, also set the guest's problem to the last failure, and its deadline to the end of the back-off.
+    """
     last, retry = memory.in_term.retries.get(type(action), (None, None))
     if retry is None or action != last:
         return True
@@ -238,7 +240,9 @@ def _accounts_for(stored: StoredRecord | None, record: TermRecord) -> bool:
 
 
 def _is_forced(stored: StoredRecord, record: TermRecord) -> bool:
-    """Return whether an operator has made this host the owner without etcd, which still has an unrelated `record`."""
+    """Return whether `stored` is an operator's override that has made its host the owner, and etcd's `record` is
+    neither that override nor a successor of it.
+    """
     if stored.record.cause is not Cause.FORCED or not stored.is_owner or record == stored.record:
         return False
     follows = record.cause in _BY_OPERATOR or (record.owner == stored.host and _accounts_for(stored, record))
@@ -246,7 +250,7 @@ def _is_forced(stored: StoredRecord, record: TermRecord) -> bool:
 
 
 class _Step:
-    """What the guests have in common in one step."""
+    """The inputs and derived facts that the decisions for all guests share in one call of Reconciler.step()."""
 
     def __init__(self, view: a.View, now: int, memory: dict[str, _Memory], queue: MoveQueue, grace_end: int) -> None:
         self.view, self.now, self._memory, self.queue = view, now, memory, queue
@@ -261,12 +265,14 @@ class _Step:
             self.obstacle = self.obstacle or problems.NOT_A_MEMBER
 
     def is_removed(self, host: HostId) -> bool:
-        """Return whether a host may receive no guest's data. Without a current state, a peer's report counts too."""
+        """Return whether a host was removed from the cluster, and so may receive no guest's data. While the content of
+        etcd may be stale, a removal in a peer's report counts too.
+        """
         reports = self.view.peers.values() if self.obstacle else ()
         return host not in self.view.cluster.hosts or any(host in report.removed for report in reports)
 
     def _detect_restore(self) -> a.Freeze | None:
-        """Find a record that this host has adopted, and that etcd has lost."""
+        """Return a Freeze if etcd has lost a record that this host has adopted, as after a restore from a backup."""
         for uuid, report in self.view.local.guests.items():
             stored, guest = report.stored, self.view.cluster.guests.get(uuid)
             if stored is None or uuid in self.view.cluster.frozen_guests:
@@ -294,7 +300,7 @@ class _Step:
 
 
 def _is_ahead(adopted: TermRecord, record: TermRecord) -> bool:
-    """Return whether `record` is neither `adopted` nor a later one."""
+    """Return whether a host has adopted a later term than that of `record`, or a different record of the same term."""
     return adopted.term >= record.term and adopted != record
 
 
@@ -333,7 +339,9 @@ class _GuestStep:
         return action
 
     def _reports_switchover(self) -> bool:
-        """A failed switchover is reported until the next request, unless the guest has a more urgent problem."""
+        """Return whether the guest's problem is to be its last failed switchover. The failure is reported until it
+        expires or another switchover is requested, unless the guest has a more urgent problem.
+        """
         memory = self.memory
         if memory.switchover.problem is None or self._obstacle or (self.spec.move_to and not memory.move_failure):
             return False
@@ -343,8 +351,8 @@ class _GuestStep:
     # ------------------------------------------------------------ the record
 
     def publish_override(self) -> a.Action | None:
-        """Write the term of any host's override to etcd, because the old record still lets another host take over. If
-        one already has, only an operator can choose between the two copies.
+        """Return the compare-and-swap that writes any host's override to etcd, where the old record still lets another
+        host take over. Return None if another host already has, because only an operator can choose between the copies.
         """
         reports = {host: self._report_of(host) or NO_REPORT for host in self.view.peers} | {self.view.host: self.local}
         stored = (each.stored for each in reports.values() if each.stored and not each.restored)
@@ -395,7 +403,9 @@ class _GuestStep:
         return self._propose(replace(new, previous=self.record.owner) if cause in _PROMOTIONS else new)
 
     def _propose(self, new: TermRecord) -> a.Action | None:
-        """Replace the adopted record. The intent is stored first: etcd can apply the change at any later time."""
+        """Return the next action towards replacing the adopted record with `new`: StoreIntent, then CompareAndSwap. The
+        intent comes first because etcd can apply the change at any later time.
+        """
         if obstacle := self.obstacle:
             return self._blocked(obstacle)
         return a.CompareAndSwap(self.uuid, self.record, new) if self._has_intent else a.StoreIntent(self.uuid, new.term)
@@ -443,7 +453,9 @@ class _GuestStep:
         return a.Claim(self.uuid, self.record.term)
 
     def _claim_without_memory(self) -> a.Action | None:
-        """Boot the guest from disks that have every confirmed write, once the owner has lost it, or its storage."""
+        """As an up-to-date standby without a replica of the memory: claim the guest in order to boot it here, once the
+        owner is unreachable, or has lost the guest or its storage.
+        """
         if not self.local.up_to_date or self.spec.desired is not Desired.RUNNING or self.is_shutting_down:
             return None
         if self.obstacle:
@@ -476,7 +488,9 @@ class _GuestStep:
     # ------------------------------------------------------------ a former owner
 
     def _as_former_owner(self) -> a.Action | None:
-        """Stop a stale domain, and keep it for as long as the guest may be relinquished."""
+        """Stop the engine and pause the domain that remain here from an earlier term. Destroy the domain once the new
+        owner has run the guest, and so can no longer relinquish it.
+        """
         local, memory = self.local, self.memory
         if local.engine:
             return a.StopEngine(self.uuid)
@@ -552,7 +566,9 @@ class _GuestStep:
         return self._update_spec() or self._place() or self._drop_replica()
 
     def _shut_down(self) -> a.Action | None:
-        """End the domain on request. Replication continues, so that the standby receives the last writes."""
+        """Shut down or destroy the domain as the spec requests, or cancel a request that has failed. Replication
+        continues meanwhile, so that the standby receives the last writes.
+        """
         local, spec = self.local, self.spec
         if spec.shutdown is None or local.held or self.memory.switching:
             return None
@@ -625,8 +641,8 @@ class _GuestStep:
     # ------------------------------------------------------------ the owner after its claim has won
 
     def _complete_promotion(self) -> a.Action | None:
-        """Wait for the guest to start. If it cannot, relinquish it to a former owner that has its memory or newer
-        disks. Otherwise boot it from the disks here.
+        """After this host's claim has won, wait for the guest to start from the replica. If it cannot start, relinquish
+        it to a former owner that has its memory or newer disks. Otherwise boot it from the disks here.
         """
         local, previous = self.local, self.record.previous
         state = local.replica.state if local.replica else None
@@ -656,7 +672,9 @@ class _GuestStep:
         return self._compare_and_swap(self.view.host, None, Cause.BOOT)
 
     def _is_starting_replica(self) -> bool:
-        """Return whether the secondary may be in the last step of a promotion, which follows the end of `never_ran`."""
+        """Return whether the secondary may still be starting the guest from its replica, although it has already
+        cleared `never_ran` in the ownership record.
+        """
         local, replica = self.local, self.local.replica
         if replica and replica.state is ReplicaState.PROMOTING and replica.term == self.record.term:
             return True
@@ -697,7 +715,7 @@ class _GuestStep:
         return None if self._is_restart_delayed() else self._boot()
 
     def _complete_stop(self) -> a.Action | None:
-        """Make sure that no other host resumes the guest. Only then is a request for its shutdown complete."""
+        """Change the record so that no other host can resume a guest that has shut down. Then clear the request."""
         if not lifecycle.is_to_run(self.spec):
             return self._remove_standby(Cause.STOP)
         if self.record.standby:
@@ -705,7 +723,9 @@ class _GuestStep:
         return self._write_spec(lifecycle.shutdown_completed(self.spec))
 
     def _is_replicated_from_elsewhere(self) -> bool:
-        """Return whether the standby receives heartbeats in a term that has begun before this machine booted."""
+        """Return whether the standby receives heartbeats in a term that has begun before this machine booted. If that
+        lasts, another machine with this host's identity runs the guest.
+        """
         report = self._report_of(self.record.standby) if self.record.standby and not self.local.permitted else None
         replica = report.replica if report else None
         return replica is not None and replica.term == self.record.term and replica.peer_connected
@@ -748,7 +768,9 @@ class _GuestStep:
         return not (self._has_lasted("standby is up to date", PROCESS_LIMIT) or has_declined)
 
     def _boot(self) -> a.Action | None:
-        """Boot the guest from its disks, in a term that was begun for that purpose. A read would race with a claim."""
+        """Begin a term with the cause `boot`, and then boot the guest from its disks. The compare-and-swap is needed
+        because a mere read of the record would race with the standby's claim.
+        """
         local, record = self.local, self.record
         may_boot = record.cause in (Cause.BOOT, Cause.FORCED) and local.permitted and local.end not in _FINAL_ENDS
         if not may_boot or self.step.member is None:
@@ -771,7 +793,7 @@ class _GuestStep:
         return self._drop_replica() or a.BootGuest(self.uuid, self.spec)
 
     def _must_move_to_boot(self) -> bool:
-        """Return whether the guest is to move as a stopped guest, because its boots keep failing on this host."""
+        """Return whether the guest's boots keep failing here, so that its disks are to move to another host."""
         memory, (_, retry) = self.memory, self.in_term.retries.get(a.BootGuest, (None, Backoff()))
         if retry.problem is None or self.spec.change or not self._has_lasted_with_quorum("boot fails", PEER_GRACE):
             return False
@@ -845,7 +867,7 @@ class _GuestStep:
         return None
 
     def _reload_engine(self) -> a.Action | None:
-        """Apply changed options. This comes last, so that options which the primary refuses delay nothing else."""
+        """Pass the spec's changed options to the engine. This comes last, so refused options delay nothing else."""
         engine = self.local.engine
         if engine is None or engine.state not in (EngineState.SYNCING, EngineState.PROTECTED) or not self.view.quorum:
             return None
@@ -903,8 +925,8 @@ class _GuestStep:
         return (self.in_term.unfit or is_unknown) and self._may_fail_over()
 
     def _has_better_copy(self, standby: HostId) -> bool:
-        """Return whether the standby may have the only sound copy of a guest that is to run. No timeout ends that,
-        unless the volumes here work again, and the standby has only its disks and does not claim the guest.
+        """Return whether this host's storage has failed, and the standby may have the only sound copy of a guest that
+        is to run. This has no timeout, unless the storage works again, and a standby without a replica does not claim.
         """
         if not self.local.awaits_storage or self.spec.desired is not Desired.RUNNING:
             return False
@@ -918,7 +940,9 @@ class _GuestStep:
         return standby in self.view.cluster.hosts and report.up_to_date and not has_declined
 
     def _remove_standby(self, cause: Cause = Cause.STANDBY) -> a.Action | None:
-        """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""
+        """Begin a term without a standby, in which the output is unblocked, unless the standby has the better copy.
+        Every change of the standby passes through such a term.
+        """
         if self.record.standby and self._has_better_copy(self.record.standby):
             return self._blocked(problems.REPLICA_KEPT)
         return self._compare_and_swap(self.view.host, None, cause)
@@ -927,7 +951,9 @@ class _GuestStep:
 
     @cached_property
     def choice(self) -> StandbyChoice:
-        """Only without an `obstacle`, and for the owner or a stopped guest's standby."""
+        """The choice of the guest's standby in this step. Valid only while the record can change, and only on the owner
+        or on a stopped guest's standby.
+        """
         return StandbyChoice(
             view=self.view,
             uuid=self.uuid,
@@ -990,14 +1016,16 @@ class _GuestStep:
         return a.StartSwitchover(self.uuid, renews_device_model=renews, urgent=self.is_shutting_down)
 
     def _may_renew_device_model(self, standby: HostId) -> bool:
-        """Return whether the device model has grown, and the standby is fit. It can wait for hours."""
+        """Return whether to switch over in order to replace a device model whose memory has grown. That is not urgent,
+        so it is done only while both hosts report the guest as protected.
+        """
         engine = self.local.engine
         if engine is None or not engine.device_model_needs_renewal:
             return False
         return self.local.is_protecting and (self._report_of(standby) or NO_REPORT).is_protecting
 
     def _has_obsolete_learner(self) -> bool:
-        """Return whether a copy of the disks has to be ended. Counts its failure."""
+        """Return whether the copy to the learner has failed or is no longer wanted. Counts a failure of that host."""
         learner, spec = self.local.learner, self.spec
         if learner is None:
             return False
@@ -1027,16 +1055,20 @@ class _GuestStep:
         return None
 
     def _has_lasted(self, condition: str, duration: int) -> bool:
-        """Return whether every step for `duration` has checked this condition, which holds now."""
+        """Return whether the named condition, which holds now, has held for `duration` ns. The timer starts at the
+        first call, and is reset by any step that does not make this call.
+        """
         since = self.in_term.timers[condition] = self._timers.get(condition, self.now)
         return not self._is_before(since + duration)
 
     def _has_lasted_with_quorum(self, condition: str, duration: int) -> bool:
-        """Like _has_lasted(), for a wait for another host. An outage may be its cause, and restarts it."""
+        """Like _has_lasted(), but the timer restarts while the record cannot change, as in an outage of etcd. Use it to
+        wait for another host, whose delay may be due to that outage.
+        """
         return not self.obstacle and self._has_lasted(condition, duration)
 
     def _is_before(self, time: int) -> bool:
-        """Return whether `time` is in the future. If so, another step is due then."""
+        """Return whether `time` is in the future. If so, schedule another step for that time."""
         if self.now < time:
             self.memory.deadline = min(time, self.memory.deadline or time)
         return self.now < time

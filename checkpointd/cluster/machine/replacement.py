@@ -1,4 +1,4 @@
-"""When an owner replaces a standby that still acknowledges. Pure; times are nanoseconds.
+"""Decides when an owner replaces a slow or unfit standby that still acknowledges. Pure; times are nanoseconds.
 
 A replacement costs a sync of memory, during which the guest is unprotected. So the fault must last, and replacements
 that do not help become rare.
@@ -27,10 +27,11 @@ SLOW_HOLD_DOWN: Final = 60 * MINUTE, 24 * 60 * MINUTE
 
 
 def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | None) -> Problem | None:
-    """Return the standby's part of the evidence against `protected`, or else that it is slow.
+    """Return the fault of the standby that keeps the guest from being `protected`, or else STANDBY_SLOW, or None.
 
-    None also while the owner's storage is not known to work. The replica may then be the better copy, and the guest's
-    load may be the cause on both hosts. Likewise while the owner takes no checkpoints, so that no full sync could end.
+    No fault is returned while the owner's storage is not known to work: the replica may then be the better copy, and
+    the guest's load may be the cause on both hosts. Nor is one returned while the owner takes no checkpoints, because
+    the full sync to a new standby could not end.
     """
     if engine is None or not engine.fitness.storage.ok:
         return None
@@ -59,7 +60,7 @@ def _is_unanswered(network: Evidence) -> bool:
 
 
 class Replacement:
-    """The faults of one guest's standbys."""
+    """Tracks how long one guest's standby has been slow or unfit, and limits how often a standby is replaced."""
 
     def __init__(self) -> None:
         self.replaced: dict[HostId, int] = {}  # when each host was last replaced, unless it has been fit since
@@ -72,7 +73,7 @@ class Replacement:
         self._unfit_for = 0
 
     def observe(self, record: TermRecord, fault: Problem | None, now: int, *, protected: bool) -> int | None:
-        """Take the result of standby_fault(). Return from when the standby is to be replaced; None: it is fit."""
+        """Record the result of standby_fault(). Return the time at which to replace the standby; None if it is fit."""
         if record == self._record:
             elapsed = now - self._observed
             self._unfit_for = min(max(self._unfit_for + (elapsed if self._fault else -elapsed // 2), 0), UNFIT_LIMIT)

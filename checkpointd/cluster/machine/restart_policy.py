@@ -15,18 +15,22 @@ STABLE: Final = 600 * SECOND  # without a crash, until the count is reset; longe
 
 @dataclass(slots=True)
 class RestartPolicy:
-    """An exponential back-off without a retry limit, because the cause of a crash may be outside the guest."""
+    """The exponential back-off between a guest's crashes and its restarts. It has no retry limit, because the cause of
+    a crash may be outside the guest.
+    """
 
     crashes: int = 0  # since the guest was last stable
     delay: int = 0  # between the last crash and the restart
     not_before: int = 0  # the time of that restart
     _: KW_ONLY
-    _counted: bool = False  # the crash that the host reports
-    _removed: bool = False  # its domain, so an ENDED one is a later domain
+    _counted: bool = False  # the crash that the host reports has been counted
+    _removed: bool = False  # the crashed domain was removed, so an ENDED one is a later domain
     _last_down: int = 0
 
     def observe(self, domain: DomainState, end: EndReason | None, now: int) -> None:
-        """Take the host's report of the guest. A crash is reported until the next boot, and is counted once."""
+        """Count a new crash in the host's report of the guest, and compute the time of the restart. The host reports a
+        crash until the next boot, but it is counted only once.
+        """
         if domain is DomainState.UNKNOWN:
             return
         if not self._counted and now - self._last_down >= STABLE:
@@ -40,5 +44,5 @@ class RestartPolicy:
         self._counted = crashed
 
     def domain_removed(self) -> None:
-        """The ended domain was destroyed or replaced. Its replacement may crash before it is observed."""
+        """Record that the ended domain was destroyed or replaced, so that the next crashed one is a new crash."""
         self._removed = True

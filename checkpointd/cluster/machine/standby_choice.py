@@ -1,4 +1,4 @@
-"""Which host an owner makes a guest's standby or learner, and when (docs/design/cluster.md, "Placement"). Pure.
+"""Decides which host becomes a guest's standby or learner, and when (docs/design/cluster.md, "Placement"). Pure.
 
     no standby       take the host with the shortest sync, or wait for one that is about to return
     standby syncing  abandon the sync for a host that would finish much sooner
@@ -60,7 +60,9 @@ Decision: TypeAlias = a.Action | SetStandby | None
 
 @dataclass(slots=True, kw_only=True)
 class ChoiceMemory:
-    """What is remembered about one guest's standbys. Without it, an agent only waits less or retries sooner."""
+    """The state that the choice of one guest's standby keeps between steps, such as failures and hold-downs. It is not
+    stored: an agent that has restarted only waits less or retries sooner.
+    """
 
     failures: dict[HostId, Backoff] = field(default_factory=dict)
     replacement: Replacement = field(default_factory=Replacement)
@@ -86,7 +88,7 @@ class ChoiceMemory:
     rebooting: set[HostId] = field(default_factory=set)  # the hosts that have announced a reboot
 
     def observe(self, view: a.View, uuid: str, record: TermRecord, now: int) -> None:
-        """Take the reports of a step, in any role. `record`: the adopted one."""
+        """Update the state from the reports of a step, whatever this host's role. `record` is the adopted record."""
         if record.term != self.term:
             if self.abandoned:
                 self.abandoned_syncs = self.abandoned_syncs + 1 if self.wasted else 1
@@ -123,8 +125,9 @@ class ChoiceMemory:
 
     @property
     def extra_delay(self) -> int:
-        """How much later the next sync is abandoned, so that a host that keeps failing cannot prevent the copy to
-        another one. One long outage is no evidence of that, and neither are several that have cost little.
+        """The additional delay before the next sync is abandoned for a faster host. It grows with the number of
+        abandoned syncs, up to the time that they have cost, so that a host that keeps failing cannot prevent the copy
+        to another.
         """
         return min(self.wasted, int(ABANDON_DELAY * ABANDON_GROWTH**self.abandoned_syncs))
 
@@ -140,7 +143,7 @@ class ChoiceMemory:
 
 @dataclass(kw_only=True)
 class StandbyChoice:
-    """The choice for one guest in one step of its owner, whose record can change now."""
+    """Chooses or replaces one guest's standby in one step of the reconciler. Used only while the record can change."""
 
     view: a.View
     uuid: str
@@ -163,7 +166,7 @@ class StandbyChoice:
         self._needs_learner = self._needs_turn = False
 
     def decide(self) -> Decision:
-        """Return the next step for a guest that runs."""
+        """Return the next action or change of standby for a guest that runs; None if nothing is due."""
         if (cpu := self.spec.info.config.get("cpu")) != self.memory.cpu:  # the hosts that have refused may accept now
             self.memory.cpu = cpu
             self.memory.failures.clear()
@@ -193,8 +196,8 @@ class StandbyChoice:
         return None
 
     def release(self) -> a.Action | None:
-        """Clear the learner and the turn in the spec, unless this step has needed them, and record the drained hosts
-        that the guest has left. Call this last.
+        """Return the update of the spec that clears a learner or a turn which this step has not needed, and lists the
+        drained hosts that the guest has left. Call this last in a step.
         """
         spec, is_syncing = self.spec, self.record.standby is not None and not self._is_protected
         if spec.learner and not self._needs_learner:
@@ -236,8 +239,8 @@ class StandbyChoice:
         return self.is_before(self.memory.term_began + HANDOVER_LIMIT + (memory_bytes(self.spec) >> 30) * SECOND)
 
     def _awaited(self, best: Host) -> Host | None:
-        """Return a host that should soon return, and would then finish much sooner than `best`. No wait is longer than
-        the sync to `best`, so a host that stays away at most doubles the unprotected time.
+        """Return an absent host that is worth waiting for, because its sync would be much shorter than that to `best`.
+        No wait is longer than the sync to `best`, so a host that stays away at most doubles the unprotected time.
         """
         memory = self.memory
         if best.id == memory.requested or self._owner.is_shutting_down:
@@ -264,7 +267,9 @@ class StandbyChoice:
     # ------------------------------------------------------------ a standby that does not protect the guest yet
 
     def _abandon(self, standby: Host, fault: Problem | None) -> Decision:
-        """Replace the standby without a learner, if that does not delay the protection."""
+        """Replace a standby whose first sync is still running, if it is unfit, if another host would finish much
+        sooner, or if it is drained and another host needs only a short sync. No learner is used.
+        """
         memory, engine = self.memory, self._local.engine
         if engine and engine.state is not EngineState.SYNCING:
             return None
@@ -290,7 +295,9 @@ class StandbyChoice:
     # ------------------------------------------------------------ a working standby that has to go
 
     def _remove(self, standby: Host) -> Decision:
-        """Remove a standby that cannot wait for a learner. The order only matters if a sync follows."""
+        """Remove a drained standby that cannot wait for a learner. Wait for the guest's turn only if a sync to another
+        host is likely to follow.
+        """
         syncs = (not self._is_much_sooner(standby, self._cost(host)) for host in self._usable())
         if self._is_protected and any(syncs) and ((action := self.request_turn()) or not self.has_turn):
             return action
@@ -305,7 +312,9 @@ class StandbyChoice:
         return decision
 
     def _replace(self, standby: Host, fault: Problem | None, hosts: list[Host]) -> Decision:
-        """Make before break: the standby stays until one of `hosts` needs only the memory."""
+        """Take the next step in replacing a working standby with one of `hosts`: copy the disks to a learner, wait for
+        the guest's turn, and only then remove the standby. So only the memory is synced without protection.
+        """
         memory, is_urgent = self.memory, _is_unfit(fault)
         if not (is_urgent or self.spec.move_to) and self.is_before(memory.failed_moves.until):
             hosts = []
@@ -340,8 +349,8 @@ class StandbyChoice:
     # ------------------------------------------------------------ the learner
 
     def successors(self, *, urgent: bool = False) -> list[Host]:
-        """Return the hosts that can replace the standby now, best first. Without one, any second copy comes first.
-        Unless it is `urgent`, the standby protects the guest meanwhile, so another zone is worth a longer copy.
+        """Return the hosts that can replace the standby now, best first; without a standby, all usable candidates.
+        Unless the replacement is `urgent`, hosts in another zone come first even if their copy takes longer.
         """
         if self.record.standby is None:
             return self._usable()
@@ -350,14 +359,16 @@ class StandbyChoice:
         return hosts if urgent else sorted(hosts, key=lambda host: (self._failures(host), not self._is_apart(host)))
 
     def other_zones(self) -> list[Host]:
-        """Return the successors in another zone, unless the standby is in one, or the guest is about to move."""
+        """Return the hosts that can replace the standby and are in another zone than the owner. Return none if the
+        standby is in another zone already, or the guest is about to move.
+        """
         if self._is_apart(self._hosts[self.record.standby or ""]) or self.spec.move_to or self._owner.drain:
             return []
         return list(filter(self._is_apart, self.successors()))
 
     def copy_disks(self, hosts: list[Host]) -> a.Action | None:
-        """Make the first of `hosts` that accepts the learner. A present one is kept, unless that host would finish
-        much sooner. See `caught_up` for the result.
+        """Return the next action that makes the best of `hosts` the learner, and starts the copy of the disks to it. A
+        present learner is kept, unless the best host would finish much sooner. See `caught_up` for the result.
         """
         learner, chosen = self._hosts.get(self.spec.learner or ""), self.memory.chosen
         if learner and self._local.learner and (learner in hosts or self._is_briefly_absent(learner)):
@@ -376,14 +387,16 @@ class StandbyChoice:
 
     @property
     def caught_up(self) -> HostId | None:
-        """The learner that copy_disks() has kept, if it has the disks."""
+        """The learner's ID once it has received the disks, otherwise None. Valid only after copy_disks()."""
         report = self._local.learner
         if self._needs_learner and report and (report.host, report.term) == (self.spec.learner, self.record.term):
             return report.host if report.state is LearnerState.CAUGHT_UP else None
         return None
 
     def _is_better_learner(self, host: Host, learner: Host) -> bool:
-        """Return whether a host would catch up much sooner. The learner keeps its progress, so little is at risk."""
+        """Return whether `host` would have the disks much sooner than `learner`, and has been that far ahead for a
+        while. A replaced learner keeps its progress, so little is at risk.
+        """
         assert self._local.learner is not None
         remaining = min(self._cost(learner), memory_bytes(self.spec) + self._local.learner.remaining_bytes)
         if not self._is_much_sooner(host, remaining) or self.is_before(self.memory.learner_changes.until):
@@ -398,7 +411,7 @@ class StandbyChoice:
     # ------------------------------------------------------------ one guest at a time
 
     def request_turn(self) -> a.Action | None:
-        """Return the next step towards the guest's turn (move_queue.py), and set `has_turn` if it may move now."""
+        """Return the next action towards the guest's turn for a planned move (move_queue.py). Sets `has_turn`."""
         spec, queue, standby = self.spec, self.queue, self._hosts.get(self.record.standby or "")
         self._needs_turn = True
         has_deadline = self._owner.is_shutting_down or (standby is not None and standby.is_shutting_down)
@@ -419,8 +432,8 @@ class StandbyChoice:
     # ------------------------------------------------------------ the candidates
 
     def _usable(self) -> list[Host]:
-        """Return the hosts that can be asked now, best first, without the standby. Those that were unfit or have failed
-        repeatedly come last.
+        """Return the hosts that can be asked to be the standby now, best first, without the present standby. Hosts that
+        were unfit or have failed repeatedly come last.
         """
         failures = self.memory.failures
         ready = [
@@ -437,8 +450,9 @@ class StandbyChoice:
         return self._failed_until(host), self.memory.replacement.replaced.get(host.id, 0)
 
     def _may_stay(self, drained: Host, others: list[Host]) -> bool:
-        """Return whether a drained host is to be the standby until a learner replaces it. One that the guest has left
-        is not used again, because the operator may be working on it, unless the guest would otherwise stop.
+        """Return whether a drained host may be the standby for now, because its sync is much shorter than that to any
+        of `others`. A host that the guest has already left may be under maintenance, so only an owner that shuts down
+        uses it.
         """
         is_needed = all(self._is_much_sooner(drained, self._cost(host)) for host in others)
         return is_needed and (self._owner.is_shutting_down or not self._has_left(drained))
@@ -451,7 +465,7 @@ class StandbyChoice:
         return was_replaced or len(self._hosts) == 2 or drained.id in self.spec.left_hosts
 
     def _cost(self, host: Host) -> int:
-        """Return the bytes of a sync to a host, which may be down."""
+        """Return the estimated bytes of a sync to a host. For a host that is down, its last report is used."""
         report = self.view.peers.get(host.id)
         is_ready = report is not None and report.can_be_standby
         volumes = self.placement.report(host.id, self.uuid).volumes if is_ready else self.memory.volumes.get(host.id)
@@ -461,14 +475,14 @@ class StandbyChoice:
         return self._owner.is_apart_from(host)
 
     def _not_closer_than(self, other: Host, hosts: list[Host]) -> list[Host]:
-        """Return `hosts`; if `other` is in another zone than the owner, only those that are too."""
+        """Return those of `hosts` that are outside the owner's zone if `other` is outside it; otherwise all of them."""
         return list(filter(self._is_apart, hosts)) if self._is_apart(other) else hosts
 
     def _is_much_sooner(self, host: Host, other_bytes: int) -> bool:
         return MUCH_SOONER * self._cost(host) <= other_bytes
 
     def _is_cheap(self, host: Host) -> bool:
-        """Return whether no host could finish much sooner."""
+        """Return whether a sync to `host` is little more than the memory, so that no host could finish much sooner."""
         return self._cost(host) < MUCH_SOONER * memory_bytes(self.spec)
 
     def _has_failed_recently(self, host: Host) -> bool:
@@ -483,7 +497,9 @@ class StandbyChoice:
         return self.memory.prepared and any(host.id == self.memory.chosen for host in hosts)
 
     def _prepare(self, hosts: list[Host]) -> a.Action | None:
-        """Ask the first host. If that is busy and not preferred, ask a later one whose sync and zone are no worse."""
+        """Return the PrepareStandby for the first of `hosts`. If that host is busy and is not the preferred standby,
+        take a later one whose sync and zone are no worse. Return None if no host can be asked now.
+        """
         # An action that awaits a new read of etcd is repeated, although its reservation has changed the order.
         if pending := next((host for host in hosts if host.id == self.memory.chosen), None):
             return a.PrepareStandby(self.uuid, self.spec, pending)

@@ -1,6 +1,6 @@
-"""The decisions in a term with the cause `stop` (docs/design/cluster.md, "A stopped guest"). Pure.
+"""Decides who keeps and who boots a stopped guest's disks (docs/design/cluster.md, "A stopped guest"). Pure.
 
-No host has a permit in such a term, so the disks are *final*. The standby is the second host that has them.
+In a term with the cause `stop`, no host has a permit, so the disks are *final*. The standby has their second copy.
 
     (A, any) -> (A, B)          by A, once B has verified a copy of A's last generation
     (A, B)   -> (B, A)          by B, if A is drained, is lost or cannot boot, or on request; (B, none) unless A has
@@ -31,7 +31,7 @@ Decision: TypeAlias = a.Action | TermRecord | None  # a record: the one that is 
 
 
 class StoppedGuest:
-    """One step of a host that has no domain of the guest, and can change its record now."""
+    """Decides one step for a stopped guest, on a host that has no domain of it and can change its record now."""
 
     def __init__(self, choice: StandbyChoice) -> None:
         self.problem: Problem | None = None  # why the guest has a single copy, or has not moved yet
@@ -44,7 +44,9 @@ class StoppedGuest:
 
     @property
     def can_move(self) -> bool:
-        """Whether a guest that does not boot here can be given to another host. `start` requests another attempt."""
+        """Whether a guest that does not boot here can be moved to another host. False while a new `start` is pending,
+        because that requests another attempt here.
+        """
         own = self._copy_on(self._host.id)
         if not lifecycle.is_to_run(self._spec) or self._spec.is_start_pending:
             return False
@@ -67,7 +69,9 @@ class StoppedGuest:
         return (self._keep_second_copy(own) or self._choice.release()) if own else None
 
     def _boot(self) -> Decision:
-        """The new term makes the standby's copy obsolete, so it must not begin if the start gate would refuse."""
+        """Return the next step towards the term in which the guest boots. With a standby, the volumes here are verified
+        first, because that term makes the standby's copy obsolete even if the start gate then refuses the boot.
+        """
         spec, boot = self._spec, self._record.next(self._host.id, None, Cause.BOOT)
         if self._record.standby is None:
             return boot
@@ -120,7 +124,9 @@ class StoppedGuest:
         return is_pending and not self._has_lasted("copies unverified", REPLY_LIMIT)
 
     def _copy_to(self, successors: list[Host], standby: Host | None) -> a.Action | None:
-        """Keep a learner. Only its own report makes it the standby."""
+        """Return the next action that copies the disks to a learner among `successors`. The learner becomes the standby
+        only after it has reported a verified copy, and counts as failed if it does not.
+        """
         choice = self._choice
         action = choice.copy_disks(successors)
         if (learner := choice.caught_up) and self._has_lasted("learner unverified", VOLUME_LIMIT):
@@ -139,7 +145,7 @@ class StoppedGuest:
     # ------------------------------------------------------------ the standby
 
     def as_standby(self) -> Decision:
-        """Exchange the roles if the owner is to give the guest up, or cannot start it."""
+        """Return the next step of the standby's takeover, if it is requested or the owner is drained or has failed."""
         record, host = self._record, self._host
         if self._spec.desired is Desired.UNMANAGED or host.is_shutting_down or not self._must_take_over():
             return None
@@ -187,7 +193,9 @@ class StoppedGuest:
         return self._copy_on(host) == CopyReport(CopyState.INTACT, generation)
 
     def _has_waited(self, condition: str, duration: int) -> bool:
-        """After `cluster shutdown`, hosts and their storage are expected to be off for any time."""
+        """Return whether a condition has lasted for `duration` ns. Always False after `cluster shutdown`, when hosts
+        and their storage may be off for any time.
+        """
         return not self._spec.starts_with_cluster and self._has_lasted(condition, duration)
 
     def _with_standby(self, standby: HostId | None, generation: str) -> TermRecord:

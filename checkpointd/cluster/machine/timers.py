@@ -33,7 +33,7 @@ class Backoff:
 
     @property
     def expiry(self) -> int:
-        """From when the last failure no longer counts."""
+        """The time at which the last failure is no longer reported, and no longer lengthens the next back-off."""
         return self.until + FAILURE_MEMORY
 
     def is_recent(self, now: int) -> bool:
@@ -42,7 +42,9 @@ class Backoff:
 
 @dataclass(slots=True)
 class HoldDown:
-    """Doubles with each start, and is `first` again after `longest` without one."""
+    """A minimum interval between two repetitions of a costly step. It doubles with each start(), from `first` up to
+    `longest`, and is reset once it has been expired for `longest`.
+    """
 
     first: int
     longest: int
@@ -57,18 +59,18 @@ class HoldDown:
 
 @dataclass(slots=True)
 class OutageGrace:
-    """The time after an outage of etcd in which a lost peer may still reconnect.
+    """The period after an outage of etcd in which the agent does not act on a lost peer, which may still reconnect.
 
-    The network may have been the cause, and each connection recovers at its own next retransmission. Their interval
-    grows with the outage, so the grace does too. That keeps it short after an election.
+    The network may have been the cause, and each connection recovers at its own next retransmission. The interval
+    between retransmissions grows with the outage, so the period does too. That keeps it short after an election.
     """
 
     until: int = 0
     _failing_since: int | None = None
-    _was_slow: bool = False  # the last read
+    _was_slow: bool = False  # the last read took longer than ETCD_DELAY
 
     def observe(self, began: int, now: int, *, succeeded: bool) -> None:
-        """Take a read of etcd that has just ended."""
+        """Record a read of etcd that has just ended. If it ends an outage, begin the grace period."""
         since = began if self._failing_since is None else self._failing_since
         # Only the first of several slow reads counts, or a slow etcd would prevent every failover.
         if succeeded and (self._failing_since is not None or not self._was_slow):
