@@ -1,4 +1,4 @@
-"""The driver of the COLO policy: runs the packet mirror, requests the secondary VM, and steers the scheduler."""
+"""The driver of the COLO policy: runs the packet feed, requests the secondary VM, and steers the scheduler."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from checkpointd.daemon.status import ColoStatus
 from checkpointd.daemon.units import format_duration
 from checkpointd.primary.colo import problems
-from checkpointd.primary.colo.mirror import MirrorThread
+from checkpointd.primary.colo.feed import FeedThread
 from checkpointd.primary.colo.pending_output import Releases
 from checkpointd.primary.colo.policy import ColoPolicy, colo_obstacle
 from checkpointd.primary.machine import PrimaryMachine
@@ -94,9 +94,9 @@ class ColoDriver:
         self._clock = clock
         self._parameters = machine.policy  # as the policy has them
         self._policy = ColoPolicy(machine.policy.interval.ns, machine.policy.max_output_delay_ns)
-        self._mirror: MirrorThread | None = None
-        self._counted = Releases()  # the mirror's totals that the policy has
-        self._attempt = 0  # of the mirror
+        self._feed: FeedThread | None = None
+        self._counted = Releases()  # the feed's totals that the policy has
+        self._attempt = 0  # of the feed
         self._active = False  # as the scheduler has it
         self._has_left = True  # as the state machine has it
         self._next_request_ns = 0
@@ -111,8 +111,8 @@ class ColoDriver:
         return self._policy.status(self._clock()) if self._in_use else None
 
     @property
-    def mirroring(self) -> bool:
-        return self._mirror is not None
+    def forwarding(self) -> bool:
+        return self._feed is not None
 
     # ------------------------------------------------------------ results of the engine's instructions
 
@@ -124,13 +124,13 @@ class ColoDriver:
             self._metrics.colo_checkpoint(length_ns)
         if event.closed is not None:
             self._closed = event.closed
-            if self._mirror is not None:
-                self._mirror.checkpoint(epoch, event.closed)
+            if self._feed is not None:
+                self._feed.checkpoint(epoch, event.closed)
 
     def released(self, closed: int) -> None:
         """Record that an ack has released all output epochs up to `closed`."""
-        if self._mirror is not None:
-            self._mirror.acked(closed)
+        if self._feed is not None:
+            self._feed.acked(closed)
 
     def acked(self, epoch: int) -> None:
         now = self._clock()
@@ -153,7 +153,7 @@ class ColoDriver:
             self._loop.handle(e.CheckpointRequested(trigger))
 
     def on_output_read(self, waited_ns: int) -> None:
-        """Process a reading of the output buffer, whose oldest frame has waited for at least `waited_ns`. The mirror
+        """Process a reading of the output buffer, whose oldest frame has waited for at least `waited_ns`. The feed
         thread cannot time a frame whose record was lost.
         """
         now = self._clock()
@@ -167,8 +167,8 @@ class ColoDriver:
             return
         now, policy = self._clock(), self._policy
         self._count_releases()
-        if self._mirror is not None and self._mirror.error is not None:
-            policy.fail(problems.mirror_failed(self._mirror.error), now)
+        if self._feed is not None and self._feed.error is not None:
+            policy.fail(problems.feed_failed(self._feed.error), now)
         if (parameters := self._machine.policy) is not self._parameters:
             self._parameters = parameters
             policy.reconfigure(parameters.interval.ns, parameters.max_output_delay_ns, now)
@@ -178,8 +178,8 @@ class ColoDriver:
         else:
             policy.disable(now)
         self._in_use = enabled or policy.vm_lost or not policy.has_left
-        while policy.attempt != self._attempt:  # twice if the mirror cannot be opened
-            self._restart_mirror(now)
+        while policy.attempt != self._attempt:  # twice if the feed cannot be opened
+            self._restart_feed(now)
         if now >= self._next_request_ns and self._machine.peer_up:
             self._next_request_ns = now + REQUEST_INTERVAL_NS
             self._control.send(ColoRequest(policy.attempt))
@@ -194,20 +194,20 @@ class ColoDriver:
         self._check_oldest_frame(now)
 
     def close(self) -> None:
-        """Stop the packet mirror. Idempotent."""
-        if self._mirror is not None:
-            self._mirror.close()
+        """Stop the packet feed. Idempotent."""
+        if self._feed is not None:
+            self._feed.close()
             self._count_releases()
-            self._mirror = None
-            with suppress(CheckpointdError):  # the guest's host may be gone, and its mirror with it
-                self._output.close_mirror()
+            self._feed = None
+            with suppress(CheckpointdError):  # the guest's host may be gone, and its feed with it
+                self._output.close_feed()
 
     def _check_oldest_frame(self, now: int) -> None:
         """Request a checkpoint if a frame is late, and set `deadline` to when one can next be late."""
         self.deadline = None
-        if self._mirror is None or not self._policy.active:
+        if self._feed is None or not self._policy.active:
             return
-        self.deadline, oldest = now + self._parameters.interval.ns, self._mirror.oldest
+        self.deadline, oldest = now + self._parameters.interval.ns, self._feed.oldest
         if oldest is None or oldest.output_epoch <= self._closed:
             return
         if now < (late_at := self._policy.late_at(oldest.since)):
@@ -215,22 +215,22 @@ class ColoDriver:
         else:
             self._loop.handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
 
-    def _restart_mirror(self, now: int) -> None:
+    def _restart_feed(self, now: int) -> None:
         self.close()
         self._attempt, self._next_request_ns = self._policy.attempt, now
         if not self._attempt:
             return
         try:
-            records = self._output.open_mirror()
+            records = self._output.open_feed()
         except (CheckpointdError, OSError) as error:
-            self._policy.fail(problems.mirror_failed(str(error)), now)
+            self._policy.fail(problems.feed_failed(str(error)), now)
             return
-        connect = partial(self._links.mirror, self._control, self._peer.session)
-        self._mirror = MirrorThread(records, connect, self._output.release_frames, self._clock)
+        connect = partial(self._links.feed, self._control, self._peer.session)
+        self._feed = FeedThread(records, connect, self._output.release_frames, self._clock)
         self._counted = Releases()
 
     def _count_releases(self) -> None:
-        if self._mirror is not None and (totals := self._mirror.releases) is not self._counted:
+        if self._feed is not None and (totals := self._feed.releases) is not self._counted:
             self._policy.released(totals.since(self._counted))
             self._counted = totals
 

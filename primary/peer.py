@@ -15,9 +15,9 @@ from checkpointd.util.clock import Clock
 from checkpointd.wire import messages
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
+from checkpointd.wire.feed_client import FeedLink
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.messages import SEED_BYTES
-from checkpointd.wire.mirror_client import MirrorLink
 from checkpointd.wire.sockets import Context, Endpoint
 
 SETTINGS_INTERVAL_NS = 1_000_000_000  # SETTINGS has no reply; a repetition repairs its loss, and costs one heartbeat
@@ -42,8 +42,8 @@ class SecondaryLinks:
             clock=clock,
         )
 
-    def mirror(self, control: ControlLink, session: SendSession) -> MirrorLink:
-        return MirrorLink.connect(self.context, self.endpoint, self.keys, control, session.number, session.term)
+    def feed(self, control: ControlLink, session: SendSession) -> FeedLink:
+        return FeedLink.connect(self.context, self.endpoint, self.keys, control, session.number, session.term)
 
 
 @dataclass(frozen=True, slots=True)

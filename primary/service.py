@@ -1,6 +1,6 @@
 """The driver of the state machine (primary/machine): runs one engine's threads and sockets, and executes instructions.
 
-The epoch loop runs in the thread that calls run(). The control link and the packet mirror of COLO each have
+The epoch loop runs in the thread that calls run(). The control link and the packet feed of COLO each have
 a thread. All input reaches the loop through one queue, so the state machine processes one event at a time.
 The status and the metrics come from the StatusSnapshot that the loop publishes between events (status.py).
 """
@@ -771,7 +771,7 @@ class PrimaryService:
             found := self._checkpointer.scrub(self._record, output_waiting=machine.scheduler.output_waiting)
         ):
             self.handle(found)
-        if self._colo.mirroring and self._exit_status is None:
+        if self._colo.forwarding and self._exit_status is None:
             self._read_output()  # COLO releases output between acks, so only a reading shows its wait
 
     def _read_statistics(self) -> None:

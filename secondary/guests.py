@@ -24,7 +24,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.factory import may_become_up_to_date
 from checkpointd.hypervisor.base import PAGE_SIZE, HostIdentity
-from checkpointd.secondary.disk.backlog import Backlog
+from checkpointd.secondary.disk.apply_lag import ApplyLag
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.drill.results import DrillResults
 from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
@@ -76,7 +76,7 @@ class GuestTable:
         self._snapshots: dict[str, StatusSnapshot[ReplicaStatus]] = {}  # by UUID, of the guests in those two
         self._backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)  # by UUID
         self._internal_errors: dict[str, Problem] = {}  # the last one, by UUID
-        self._backlogs: list[Backlog] = []  # of all guests' disks
+        self._apply_lags: list[ApplyLag] = []  # of all guests' disks
 
     # ------------------------------------------------------------ drivers
 
@@ -177,7 +177,7 @@ class GuestTable:
             self._hypervisor.volumes,
             undo_limit=self._options.disk_undo_log,
             progressed=buffer.parts.progressed,
-            backlog=Backlog(self._backlogs),
+            apply_lag=ApplyLag(self._apply_lags),
         )
 
     def tick(self) -> None:

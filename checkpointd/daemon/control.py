@@ -135,7 +135,7 @@ def send_command(entry: DaemonEntry, request: Request[Reply], timeout_factor: fl
                 connection.sendall(encode(request))
                 connection.shutdown(socket.SHUT_WR)
                 return decode_reply(request, _receive(connection, MAX_REPLY, deadline))
-    except (TimeoutError, BlockingIOError) as error:  # BlockingIOError: the listen backlog is full
+    except (TimeoutError, BlockingIOError) as error:  # BlockingIOError: the listen queue is full
         raise DaemonError(
             f"{who} did not respond within {timeout:g} s. Check whether it is stopped or the host is overloaded."
         ) from error

@@ -162,7 +162,7 @@ class _Server(socketserver.ThreadingTCPServer):  # http.server's subclass querie
     daemon_threads = True
     timeout = 0  # handle_request() does not wait
     allow_reuse_address = True  # so that a restarted daemon can bind its port
-    request_queue_size = 128  # listen backlog; further clients must retransmit their SYN
+    request_queue_size = 128  # listen queue; further clients must retransmit their SYN
 
     def __init__(self, health: HealthServer, host: str, port: int) -> None:
         self.health = health

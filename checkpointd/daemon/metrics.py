@@ -79,8 +79,8 @@ class LabelledRegistry(CollectorRegistry):
             yield family
 
 
-class CounterMirror:
-    """Mirrors an external total in a counter. A decrease means that the total was reset to 0."""
+class ExternalCounter:
+    """Copies an external total to a counter. A decrease means that the total was reset to 0."""
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter
@@ -307,14 +307,14 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._iterations = self._counter("precopy_iterations", "Pre-copy iterations.")
         self._epochs = each(self._counter("epochs", "Epochs, by result.", "result"), EPOCH_RESULTS)
         self._mappings = {
-            event: CounterMirror(counter)
+            event: ExternalCounter(counter)
             for event, counter in each(
                 self._counter("mappings", "Mapping cache events.", "event"), MAPPING_EVENTS
             ).items()
         }
         self._mapped = self._gauge("mapped_bytes", "Guest memory kept mapped.")
         self._out_of_sync = self._gauge("disk_out_of_sync_bytes", "Bytes of the guest's disks that await resync.")
-        self._repairs = CounterMirror(
+        self._repairs = ExternalCounter(
             self._counter("disk_scrub_repairs", "MiB of replica disks that were unreadable and were resent.")
         )
         self._differing = self._gauge("disk_differing_regions", "MiB of the disks that differ between the hosts.")
@@ -334,9 +334,9 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._dropped = self._counter(
             "output_dropped_packets", "Packets that were dropped because the output buffer was full.", "interface"
         )
-        self._dropped_of: dict[str, CounterMirror] = {}  # by interface; created on first use
-        self._released = CounterMirror(self._counter("output_released_packets", "Packets released."))
-        self._waited = CounterMirror(
+        self._dropped_of: dict[str, ExternalCounter] = {}  # by interface; created on first use
+        self._released = ExternalCounter(self._counter("output_released_packets", "Packets released."))
+        self._waited = ExternalCounter(
             self._counter("output_wait_seconds", "Total time for which the released packets were buffered.")
         )
         self._switchover_failures = self._counter(
@@ -528,7 +528,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._buffering.set(stats.buffering)
         for interface, packets in dropped.items():
             if interface not in self._dropped_of:
-                self._dropped_of[interface] = CounterMirror(self._dropped.labels(interface))
+                self._dropped_of[interface] = ExternalCounter(self._dropped.labels(interface))
             self._dropped_of[interface].set(packets)
         self._released.set(stats.released_packets)
 
@@ -542,7 +542,7 @@ class SecondaryMetrics(Metrics):
         self._names: dict[str, str] = {}  # of the guests, by UUID
         self._replicas: dict[str, ReplicaMetrics] = {}  # by UUID
         self._states = states
-        self._auth_failures = CounterMirror(
+        self._auth_failures = ExternalCounter(
             self._counter("auth_failures", "Connections rejected for an untrusted key or an unknown session.")
         )
         self._bad_frames = self._counter("bad_frames", "Frames that violated the protocol.")

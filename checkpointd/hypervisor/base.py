@@ -841,7 +841,7 @@ class SecondaryVm(Protocol):
         ...
 
     def receive(self) -> list[tuple[int, bytes]]:
-        """Return the next output frames as (interface, data), in the format of MirrorRecord. At most about 64."""
+        """Return the next output frames as (interface, data), in the format of FeedRecord. At most about 64."""
         ...
 
     def send(self, interface: int, data: bytes) -> bool:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class NetBuffer:
     """Buffers the frames of one guest's interfaces in two native threads. Initially unplugged.
 
-    Calls of add(), remove(), set_mirror() and set_capture() must be serialised. Any thread may call the other methods,
+    Calls of add(), remove(), set_feed() and set_capture() must be serialised. Any thread may call the other methods,
     until close().
     """
 
@@ -42,7 +42,7 @@ class NetBuffer:
 
     def add(self, name: str, tap: int, interface: int) -> None:
         """Buffer the frames that the kernel redirects to `tap`, and take ownership of it. `tap` is a descriptor of
-        /dev/net/tun with IFF_TAP, IFF_NO_PI, IFF_VNET_HDR and 12-byte headers. `interface` is for its mirror records.
+        /dev/net/tun with IFF_TAP, IFF_NO_PI, IFF_VNET_HDR and 12-byte headers. `interface` is for its feed records.
 
         Raises ValueError for a duplicate name, and NativeError for too many interfaces. The caller then keeps `tap`.
         """
@@ -60,13 +60,13 @@ class NetBuffer:
         """Close the tap of an interface, and drop its buffered frames. Raises KeyError."""
         lib.ck_netbuf_remove(self._netbuf, self._numbers.pop(name))
 
-    def set_mirror(self, fd: int | None) -> None:
-        """Close the mirror socket, if any, and take ownership of `fd` (devices/net/packet_mirror.py)."""
-        lib.ck_netbuf_set_mirror(self._netbuf, -1 if fd is None else fd)
+    def set_feed(self, fd: int | None) -> None:
+        """Close the feed socket, if any, and take ownership of `fd` (devices/net/packet_feed.py)."""
+        lib.ck_netbuf_set_feed(self._netbuf, -1 if fd is None else fd)
 
     def set_capture(self, name: str, fd: int | None) -> None:
         """Close the capture socket of an interface, if any, and take ownership of `fd` (devices/net/packet_socket.py).
-        Its frames are mirrored as input. Raises KeyError.
+        Its frames are forwarded as input. Raises KeyError.
         """
         lib.ck_netbuf_set_capture(self._netbuf, self._numbers[name], -1 if fd is None else fd)
 

@@ -127,7 +127,7 @@ ProblemCode: TypeAlias = (
     ], "Internal error"]
     | Annotated[Literal[
         "colo-starting", "colo-not-protected", "colo-switchover", "colo-diverges", "colo-slow", "secondary-vm-failed",
-        "colo-mirror-failed", "colo-no-output", "colo-disabled",
+        "colo-feed-failed", "colo-no-output", "colo-disabled",
     ], "COLO is not in effect"]
     | Annotated[Literal["daemon-unresponsive", "invalid-status", "daemon-error"], "Daemon is unresponsive"]
     | Annotated[Literal[

@@ -120,7 +120,7 @@ class Kind(IntEnum):
     DEVICES = 0x8A
     UNCHANGED = 0x8B
     PROGRESS = 0x8C
-    MIRROR = 0x8D
+    FEED = 0x8D
     RESYNC = 0x8E
     DELTAS = 0x90
     BITMAPS = 0x91
@@ -251,7 +251,7 @@ _SHAPES: Final = {
     Kind.HOLES: _shape(_IN_PART, low=regions.PACKED_MIN, high=regions.PACKED_MAX),
     Kind.PROGRESS: _shape(_IN_PART, low=24, high=72, unit=16, offset=8),
     Kind.BITMAPS: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
-    Kind.MIRROR: _shape("flags sequence", low=24, high=BULK_PAYLOAD_MAX),
+    Kind.FEED: _shape("flags sequence", low=24, high=BULK_PAYLOAD_MAX),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),
     Kind.BULK_ACK: _shape("epoch part sequence"),
     Kind.OUTPUT_ACK: _shape("epoch", low=16, high=16),

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.zap import Authenticator
 
-BACKLOG: Final = 256  # connections that the kernel queues while the I/O thread is busy
+LISTEN_QUEUE: Final = 256  # connections that the kernel queues while the I/O thread is busy
 UNKNOWN_MAX: Final = 16  # unauthenticated connections from unknown addresses; each can hold one message
 KNOWN_MAX: Final = 128  # from known addresses, whose guests may all reconnect at once
 SWEEP: Final = 0.1  # s between two checks of these connections and of the blocks, while there are any
@@ -112,7 +112,7 @@ class Listener(Closing):
                 listener.setsockopt(net.IPPROTO_IPV6, net.IPV6_V6ONLY, 0)
             where = net.getaddrinfo(address, self.port, family, flags=net.AI_NUMERICHOST)
             listener.bind(where[0][4])
-            listener.listen(BACKLOG)
+            listener.listen(LISTEN_QUEUE)
             self.port = listener.getsockname()[1]
             self.socket.setsockopt(zmq.USE_FD, os.dup(listener.fileno()))
             self.socket.bind(f"tcp://{host}:{self.port}")

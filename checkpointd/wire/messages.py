@@ -628,7 +628,7 @@ class Divergence(StrEnum):
     SECONDARY_ONLY = "secondary-only"  # the primary VM has not sent the secondary VM's output within --interval
     NEW_CONNECTION = "new-connection"  # each VM chooses its own initial sequence number
     UNPARSED = "unparsed"  # a fragment, a malformed frame, or an unsupported feature
-    RECORD_LOST = "record-lost"  # the packet mirror is incomplete
+    RECORD_LOST = "record-lost"  # the packet feed is incomplete
     FLOW_LIMIT = "flow-limit"
     MEMORY_LIMIT = "memory-limit"
     # These two come from the VM's driver and its state machine.

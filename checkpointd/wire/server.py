@@ -105,7 +105,7 @@ class ReplicationServer:
         self._posted: deque[Callable[[], object]] = deque()
         self._poller = zmq.Poller()
         self._watched: dict[int, Callable[[], None]] = {}  # by descriptor
-        # By route and session: the last of consecutive heartbeats. Their cost must not grow with a backlog.
+        # By route and session: the last of consecutive heartbeats. Their cost must not grow with the queue.
         self._heartbeats: dict[tuple[bytes, int], tuple[Peer, Header, Heartbeat]] = {}
         self._stopping = False
         self._failure: BaseException | None = None  # what ended the authenticator's thread

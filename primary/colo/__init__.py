@@ -1,1 +1,1 @@
-"""COLO on the primary: the packet mirror, early release of acknowledged output, and the checkpoint policy."""
+"""COLO on the primary: the packet feed, early release of acknowledged output, and the checkpoint policy."""

@@ -1,4 +1,4 @@
-"""The mirrored output frames that wait for an output ack or a checkpoint. Pure; times are ns."""
+"""The forwarded output frames that wait for an output ack or a checkpoint. Pure; times are ns."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class WaitingFrames:
         epoch = self._epochs.get(opened) or _OutputEpoch()
         if output_ack.count > epoch.seen:
             raise FrameError(
-                "count of OUTPUT_ACK", f"is {output_ack.count}, but only {epoch.seen} frames were mirrored"
+                "count of OUTPUT_ACK", f"is {output_ack.count}, but only {epoch.seen} frames were forwarded"
             )
         if output_ack.count <= epoch.released:
             return False

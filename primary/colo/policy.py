@@ -3,7 +3,7 @@
     from              to        when
     stopped           starting  nothing prevents COLO
     starting          active    the secondary VM has been created
-    starting, active  backoff   the secondary VM or the packet mirror fails
+    starting, active  backoff   the secondary VM or the packet feed fails
     active            backoff   Remus would do better, by the checkpoint rate or by the mean wait of output
     backoff           stopped   the delay has passed
     starting, active  stopped   the guest is not protected, or a switchover starts
@@ -135,7 +135,7 @@ class ColoPolicy:
 
     @property
     def attempt(self) -> int:
-        """The value for ColoRequest. 0: there should be no secondary VM, and no packet mirror."""
+        """The value for ColoRequest. 0: there should be no secondary VM, and no packet feed."""
         return self._attempts if self._phase in (ColoPhase.STARTING, ColoPhase.ACTIVE) else 0
 
     @property

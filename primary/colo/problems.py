@@ -28,8 +28,8 @@ def vm_failed(cause: Problem | None) -> Problem:
     return Problem("secondary-vm-failed", cause.message if cause else "The secondary VM has failed.", hint)
 
 
-def mirror_failed(error: str) -> Problem:
-    return Problem("colo-mirror-failed", f"The packet mirror has failed: {error.removesuffix('.')}.", BUG_HINT)
+def feed_failed(error: str) -> Problem:
+    return Problem("colo-feed-failed", f"The packet feed has failed: {error.removesuffix('.')}.", BUG_HINT)
 
 
 def too_many_checkpoints(mean_ns: int, interval_ns: int, *, diverged: bool) -> Problem:

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 POLL_INTERVAL_NS: Final = 5_000_000_000  # each poll reads one file for each disk
 # Reads of the era maps take at most a tenth of the time. Each starts an era, and costs more while the kernel is behind
-# with merging those (dm_era.py), so this also bounds that backlog.
+# with merging those (dm_era.py), so this also bounds the unmerged eras.
 READ_SHARE: Final = 10
 BYTES_MAX: Final = 4 << 20  # of all bitmaps in a part; they delay its ack by at most 35 ms at 1 Gb/s
 

@@ -19,12 +19,12 @@ class Pacer:
         self._period_ns = period_ns
         self._batch = batch
         # Older work is dropped. It could no longer yield, and would run in a burst after each outage.
-        self._backlog_ns = MAX_DELAY_NS + batch * period_ns
+        self._max_overdue_ns = MAX_DELAY_NS + batch * period_ns
         self._due_ns: int | None = None  # of the next unit
 
     def take(self, now: int, *, output_waiting: bool) -> int:
         """Return the number of units to perform now, and count them as done."""
-        due_ns = now if self._due_ns is None else max(self._due_ns, now - self._backlog_ns)
+        due_ns = now if self._due_ns is None else max(self._due_ns, now - self._max_overdue_ns)
         until_ns = now - MAX_DELAY_NS if output_waiting else now
         units = min(self._batch, max(0, (until_ns - due_ns) // self._period_ns + 1))
         self._due_ns = due_ns + units * self._period_ns

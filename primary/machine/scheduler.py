@@ -86,7 +86,7 @@ class Trigger(StrEnum):
     OUTPUT_FULL = "output-full"  # the output buffer is half full; once it is full, packets are dropped
     DISKS_FULL = "disks-full"  # the write log is half full; once it is full, the guest's writes block
     OUTPUT_WAITS = "output-waits"  # the guest has sent a packet
-    VM_CREATED = "vm-created"  # COLO: the new secondary VM needs a checkpoint that the packet mirror includes
+    VM_CREATED = "vm-created"  # COLO: the new secondary VM needs a checkpoint that the packet feed includes
     DIVERGED = "diverged"  # COLO: the output of the secondary VM differs
     OUTPUT_LATE = "output-late"  # COLO: a packet has waited for an output ack for too long
     WINDOW_FULL = "window-full"  # flow control: the dirty pages and disk writes exceed the window

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import RST, SYN, Datagram, Packet, Purpose, Segment, Station
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.secondary.colo.neighbours import NeighbourProxy
@@ -95,7 +95,7 @@ class _Comparison:
         self.divergence = self.divergence or cause
         self.accepting = False
 
-    def primary_output(self, record: MirrorRecord, packet: Packet) -> None:
+    def primary_output(self, record: FeedRecord, packet: Packet) -> None:
         """Queue a frame. Call this before the frame enters the history, which must describe the base checkpoint."""
         if not self.accepting:
             return
@@ -215,7 +215,7 @@ class _Comparison:
 
 
 class Comparator:
-    """The comparator and the input queue for one packet mirror, across all rollbacks of the secondary VM.
+    """The comparator and the input queue for one packet feed, across all rollbacks of the secondary VM.
 
     Pass every record to record(). Between start() and stop(), also pass the VM's frames to vm_output(). After either,
     and after each tick(), call deliver(), and read `matched` and `divergence`. `parse` reads the backend's frames, and
@@ -233,19 +233,19 @@ class Comparator:
     ) -> None:
         self._parse = parse
         self._has_time = has_time
-        self._steps: deque[MirrorRecord | Callable[[], None]] = deque()
+        self._steps: deque[FeedRecord | Callable[[], None]] = deque()
         self.queued_output = 0  # the VM's frames among the steps; the caller has to bound them
         self._limits = limits or ComparatorLimits()
         self._closed: dict[int, int] = {}  # the output epoch that each recent checkpoint closed
 
         # Records are *processed* in order. Those of an output epoch wait while a VM could still start before it.
-        self._waiting: deque[MirrorRecord] = deque()
+        self._waiting: deque[FeedRecord] = deque()
         self._records_size = 0  # of those that wait, or are among the steps
         self._processed = -1  # the highest output epoch whose records do not wait
 
         # What the processed records have shown.
         self._history: OrderedDict[_Connection, SentState] = OrderedDict()
-        self._recent_input: deque[tuple[MirrorRecord, _Connection, Segment]] = deque(maxlen=_REPLAYED_MAX)
+        self._recent_input: deque[tuple[FeedRecord, _Connection, Segment]] = deque(maxlen=_REPLAYED_MAX)
         self._neighbours = NeighbourProxy(self._limits.flows, self._queue_input)
 
         # The current run of the secondary VM.
@@ -287,8 +287,8 @@ class Comparator:
         self._input.clear()
         self._input_size = 0
 
-    def record(self, record: MirrorRecord) -> None:
-        """Process the next record of the packet mirror. It is lost if the unprocessed ones exceed their limit."""
+    def record(self, record: FeedRecord) -> None:
+        """Process the next record of the packet feed. It is lost if the unprocessed ones exceed their limit."""
         if record.kind is RecordKind.CHECKPOINT:
             self._checkpoint(record.number, record.output_epoch)
         elif self._records_size <= self._limits.size:
@@ -318,7 +318,7 @@ class Comparator:
             if self._comparison and self._comparison.may_advance:
                 self._comparison.advance()
             elif self._steps:
-                if isinstance(step := self._steps.popleft(), MirrorRecord):
+                if isinstance(step := self._steps.popleft(), FeedRecord):
                     self._process(step)
                 else:
                     step()
@@ -396,7 +396,7 @@ class Comparator:
         elif isinstance(packet, Datagram) and packet.solicited and packet.binding:
             self._neighbours.vm_request(interface, packet.binding, packet.solicited, comparison.waiting())
 
-    def _process(self, record: MirrorRecord) -> None:
+    def _process(self, record: FeedRecord) -> None:
         self._records_size -= len(record.data) + ITEM_COST
         comparison = self._comparison if record.output_epoch == self.output_epoch else None
         packet = self._parse(record.data)
@@ -420,7 +420,7 @@ class Comparator:
                 if len(self._history) > self._limits.flows:
                     self._history.popitem(last=False)
 
-    def _process_input(self, record: MirrorRecord, packet: Packet, comparison: _Comparison | None) -> None:
+    def _process_input(self, record: FeedRecord, packet: Packet, comparison: _Comparison | None) -> None:
         if comparison:
             self._queue_input(record.interface, record.data)
         if isinstance(packet, Datagram) and packet.binding:

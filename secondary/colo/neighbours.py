@@ -41,7 +41,7 @@ class _Table(OrderedDict[_Key, _Value]):
 
 
 class NeighbourProxy:
-    """Reconstructs the primary VM's neighbour cache from the packet mirror, and answers from it. Pure.
+    """Reconstructs the primary VM's neighbour cache from the packet feed, and answers from it. Pure.
 
     The source MAC address of an IP packet is not used: a VRRP router does not send from the address that it advertises.
     """
@@ -52,7 +52,7 @@ class NeighbourProxy:
         self._bindings = _Table[bytes](limit)  # the MAC addresses of neighbours
         self._next_hops = _Table[bytes](limit)  # the destination MAC of the primary VM's last packet; takes precedence
         # The current run of the secondary VM.
-        self._unresolved = _Table[None](limit)  # the primary VM has asked the network, whose reply is mirrored
+        self._unresolved = _Table[None](limit)  # the primary VM has asked the network, whose reply is forwarded
         self._requests: _Table[Station] = _Table(_REQUESTS_MAX)  # with the requester
         self._answers = _Table[tuple[bytes, bool]](limit)  # the MAC address, and whether it was inferred
         self._vm_next_hops = _Table[bytes](limit)

@@ -11,7 +11,7 @@ from typing import Final
 SHARE_DIVISOR: Final = 2
 # The size of a bucket. It leaks for at least two ticks, and so does not empty while its guest waits for one.
 BURST_NS: Final = 50_000_000
-# Used without the bucket ever being empty. The largest backlog of a rollback takes about a second.
+# Used without the bucket ever being empty. The most records that a rollback queues take about a second.
 OVERUSE_NS: Final = 3_000_000_000
 OVERUSE_TURNS: Final = 10  # at least; a host does not stall in so many consecutive ones
 

@@ -1,7 +1,7 @@
 """Keeps one guest's disks on the secondary at a consistent epoch, even across a power failure.
 
-replica.py is the entry point. store.py writes epochs to the volumes through the journal (journal.py) and the spill
-file (spill.py). resync.py writes to them directly, under an undo log (undo.py). fingerprint.py detects replaced
+replica.py is the entry point. store.py writes epochs to the volumes through the journal (journal.py) and the spool
+file (spool.py). resync.py writes to them directly, under an undo log (undo.py). samples.py detects replaced
 volumes, and recovery.py makes them bootable without the secondary.
 """
 

@@ -1,4 +1,4 @@
-"""The on-disk format of a batch: a set of writes in the journal or the spill file. Pure.
+"""The on-disk format of a batch: a set of writes in the journal or the spool file. Pure.
 
 A batch consists of a header, a table of extents, their data, padding, and the digest of all that. The table names each
 disk by its index among the sorted names. The digest is that of the replication protocol (csrc/digest.h). Its key is
@@ -22,13 +22,13 @@ from checkpointd.wire.frames import BytesLike
 
 LINK_SIZE: Final = 16  # bytes; too many for a guest to guess
 _MAGIC: Final = b"ckptjnl7"  # changes with the format
-# Magic, number, term, epoch, time, spill range, extents, total bytes, seed of the digest's key, link.
+# Magic, number, term, epoch, time, spool range, extents, total bytes, seed of the digest's key, link.
 _HEAD: Final = struct.Struct(f"<8sQQQd3QQQ{SEED_SIZE}s{LINK_SIZE}s")
 _OVERHEAD: Final = _HEAD.size + DIGEST_SIZE  # bytes of a batch without writes, before its padding
 
 
-class SpillRange(NamedTuple):
-    """Consecutive records of the spill file (spill.py)."""
+class SpoolRange(NamedTuple):
+    """Consecutive records of the spool file (spool.py)."""
 
     salt: int  # the number of a record, minus its offset
     start: int  # bytes
@@ -39,7 +39,7 @@ class SpillRange(NamedTuple):
         return self.end - self.start
 
 
-NO_SPILL: Final = SpillRange(0, 0, 0)
+NO_SPOOL: Final = SpoolRange(0, 0, 0)
 NO_EPOCH: Final = EpochId(0, 0)
 NO_LINK: Final = bytes(LINK_SIZE)
 
@@ -52,7 +52,7 @@ class Batch:
     epoch: EpochId
     writes: WriteSet
     time: float = 0.0  # see Superblock.time
-    spilled: SpillRange = NO_SPILL  # further writes, which precede `writes`
+    spooled: SpoolRange = NO_SPOOL  # further writes, which precede `writes`
     link: bytes = NO_LINK  # in the journal: the start of its predecessor's `seed`
     seed: bytes = field(default_factory=partial(os.urandom, SEED_SIZE))
 
@@ -65,7 +65,7 @@ class Batch:
         """Yield the batch as consecutive block-aligned chunks. `disks` names all disks of the guest."""
         count, length = self.writes.count, self.length
         head = _HEAD.pack(
-            _MAGIC, self.number, *self.epoch, self.time, *self.spilled, count, length, self.seed, self.link
+            _MAGIC, self.number, *self.epoch, self.time, *self.spooled, count, length, self.seed, self.link
         )
         padding = bytes(length - _OVERHEAD - count * ENTRY.size - self.writes.size)
         key, digests = DigestKey(self.seed), []
@@ -76,7 +76,7 @@ class Batch:
     @classmethod
     def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
         """The inverse of render(). Returns None if the batch is torn."""
-        _, number, term, epoch, time, *spilled, count, _, seed, link = _HEAD.unpack_from(content)
+        _, number, term, epoch, time, *spooled, count, _, seed, link = _HEAD.unpack_from(content)
         if not is_intact(content, seed):
             return None
         names = sorted(disks)
@@ -88,7 +88,7 @@ class Batch:
                 data = content[at : at + end - start]
                 at += end - start
             writes.add(names[place], Extent(start, end, data))
-        return cls(number, EpochId(term, epoch), writes, time, SpillRange(*spilled), link=link, seed=seed)
+        return cls(number, EpochId(term, epoch), writes, time, SpoolRange(*spooled), link=link, seed=seed)
 
 
 def batch_bytes(count: int, size: int) -> int:

@@ -18,7 +18,7 @@ class JournalFullError(StateError):
 
 
 class TooLargeError(StateError):
-    """The writes of this epoch alone exceed the journal. Unless they are spilled, they need a direct resync."""
+    """The writes of this epoch alone exceed the journal. Unless they are spooled, they need a direct resync."""
 
 
 class DiskError(StateError):

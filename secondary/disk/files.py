@@ -355,11 +355,11 @@ class OverlayFile(_GrowingFile):
         super().__init__(journal, sys.maxsize, calls, read_only=read_only)  # checkpoints bound its size
 
 
-class WriteSpillFile(_GrowingFile):
-    """The spill file (spill.py). It takes space only while writes exceed the journal or the memory for them."""
+class SpoolFile(_GrowingFile):
+    """The spool file (spool.py). It takes space only while writes exceed the journal or the memory for them."""
 
-    kind = "spill"
-    headroom = 192 << 20  # for the undo and overlay logs of all guests; the spill file for pages leaves as much
+    kind = "spool"
+    headroom = 192 << 20  # for the undo and overlay logs of all guests; a spill file leaves as much
 
     def __init__(self, journal: Path, calls: PendingCalls | None = None) -> None:
         super().__init__(journal, sys.maxsize, calls)

@@ -56,7 +56,7 @@ class VolumeMonitor:
         """Return what is known about the volumes and the journal of a guest with disks. See EvidenceSource."""
         disks = self._disks
         probed = self._probed if disks.are_open and disks.calls.is_recent else UNKNOWN
-        behind = Evidence(Condition.UNKNOWN, problem) if (problem := disks.backlog.problem) else OK
+        behind = Evidence(Condition.UNKNOWN, problem) if (problem := disks.apply_lag.problem) else OK
         return Evidence.worst([io_stall.evidence(disks.calls.oldest()), Evidence.of(disks.problem), behind, probed])
 
     def responds(self) -> bool:

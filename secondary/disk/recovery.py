@@ -14,7 +14,7 @@ from checkpointd.ha.inspection import inspect
 from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.errors import DiskError
-from checkpointd.secondary.disk.files import OverlayFile, UndoFile, WriteSpillFile, open_exclusively
+from checkpointd.secondary.disk.files import OverlayFile, SpoolFile, UndoFile, open_exclusively
 from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.util.errors import VolumeError
 
@@ -64,8 +64,8 @@ def recover(state_dir: Path, record: Ownership) -> Iterator[Recovered]:
         }
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
         overlay_file = files.enter_context(closing(OverlayFile(path)))
-        spill_file = files.enter_context(closing(WriteSpillFile(path)))
-        logs, mark = (undo_file, overlay_file, spill_file), mark_of(path)
+        spool_file = files.enter_context(closing(SpoolFile(path)))
+        logs, mark = (undo_file, overlay_file, spool_file), mark_of(path)
         store = DiskStore(journal, volumes, *logs, untouched=True, mark=mark, will_replay=baselines.will_replay)
         if store.undo is UndoState.ACTIVE:
             baselines.will_roll_back(paths)

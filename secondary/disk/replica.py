@@ -2,8 +2,8 @@
 
 Disks and memory are always at the same epoch, because the replica thread admits and commits the writes of a part
 together with its pages. It then writes them ahead to the journal, and the epoch is acknowledged. The disks thread
-applies them to the volumes with sync(), which delays no ack while the volumes keep up (backlog.py). An epoch that
-exceeds the journal or the memory for it goes to the spill file.
+applies them to the volumes with sync(), which delays no ack while the volumes keep up (apply_lag.py). An epoch that
+exceeds the journal or the memory for it goes to the spool file.
 
 A resync that fits the journal leaves the volumes at their old epoch until it is complete. A larger one is written to
 the volumes as it arrives. The memory replica is invalidated first, and an undo log keeps the old epoch bootable.
@@ -38,14 +38,14 @@ from checkpointd.devices.block.shared_storage import physical_devices
 from checkpointd.devices.block.tracking.baseline import region_count
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.native import write_log
-from checkpointd.secondary.disk.backlog import Backlog
+from checkpointd.secondary.disk.apply_lag import ApplyLag
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, JournalFullError, TooLargeError
 from checkpointd.secondary.disk.files import (
     DirectFile,
     OverlayFile,
+    SpoolFile,
     UndoFile,
-    WriteSpillFile,
     has_log_space,
     make_journal,
     open_exclusively,
@@ -92,7 +92,7 @@ class GuestDisks:
         *,
         undo_limit: int,
         progressed: Callable[[], object] = lambda: None,
-        backlog: Backlog | None = None,
+        apply_lag: ApplyLag | None = None,
     ) -> None:
         """`area`: the minimum bytes of writes that the journal holds. `budget`: for writes that wait in memory. `find`
         returns the volumes of the guest's disks on this host, or raises HypervisorError. `undo_limit`: the maximum size
@@ -105,7 +105,7 @@ class GuestDisks:
         self.calls = PendingCalls()  # times all I/O to the volumes and the journal
         self.write_aheads = PendingCalls()  # times write_ahead(), which may wait for several of those calls
         self._on_progress = progressed
-        self.backlog = backlog or Backlog()
+        self.apply_lag = apply_lag or ApplyLag()
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
@@ -503,7 +503,7 @@ class GuestDisks:
             return store.is_quick_for(0, 0)
         records = chain.from_iterable(write_log.extents(memoryview(frame)) for frame in frames)
         count, size = len([*islice(records, INLINE_WRITES + 1)]), sum(map(len, frames))
-        is_quick = count <= INLINE_WRITES and store.is_quick_for(count, size) and not self.backlog.is_behind
+        is_quick = count <= INLINE_WRITES and store.is_quick_for(count, size) and not self.apply_lag.is_behind
         return is_quick and self._resize_reservation(store, size)
 
     def admit(
@@ -594,27 +594,27 @@ class GuestDisks:
             return False
 
     def _admit_writes(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool, no_replica: bool) -> None:
-        """Keep the writes of a part in memory, or else in the spill file. Raises as admit() does."""
-        if self.backlog.must_wait(final=final):
+        """Keep the writes of a part in memory, or else in the spool file. Raises as admit() does."""
+        if self.apply_lag.must_wait(final=final):
             raise JournalFullError(_TOO_SLOW)
         size = sum(map(len, frames))
         # A resync may be as large as the disks, so it is written to the volumes directly.
-        may_spill = not no_replica and not (self._large_resync and store.admitted_bytes + size > self._area)
-        if not (may_spill and store.is_spilling):
+        may_spool = not no_replica and not (self._large_resync and store.admitted_bytes + size > self._area)
+        if not (may_spool and store.is_spooling):
             try:
                 self._reserve(store, size)
                 self._account(store.admit, self._writes(frames), final=final)
             except JournalFullError:
-                if not (may_spill and store.has_committed_spill):  # the memory is not freed before that is applied
+                if not (may_spool and store.has_committed_spool):  # the memory is not freed before that is applied
                     raise
             except TooLargeError:
-                if not may_spill:
+                if not may_spool:
                     raise
             else:
                 return
-        if store.has_committed_spill and self.sync_problem:  # the file must not grow behind a volume that has failed
+        if store.has_committed_spool and self.sync_problem:  # the file must not grow behind a volume that has failed
             raise JournalFullError(_TOO_SLOW)
-        self._account(store.spill, self._writes(frames), final=final)
+        self._account(store.spool, self._writes(frames), final=final)
         self._resize_reservation(store)
 
     def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
@@ -784,7 +784,7 @@ class GuestDisks:
             return False
         # A missing volume may come back intact. A copy that has replaced it cannot be trusted.
         if (problem := self.verify()) and any(volume.is_at_path() is False for volume in self._volumes.values()):
-            with suppress(DiskError):  # the next session detects the replacement by its fingerprint
+            with suppress(DiskError):  # the next session detects the replacement by its samples
                 store.invalidate(problem)
         last = EpochId(self._term, max(self._epoch, store.committed.number))
         if ended and self._regions.missing_bytes:
@@ -825,7 +825,7 @@ class GuestDisks:
         if store is not None:
             self._stored = store.stored
             store.close()
-        self.backlog.close()
+        self.apply_lag.close()
         with self._sizing:
             self._memory.release()
         self._replica = self.retained_overlay = None
@@ -896,25 +896,25 @@ class GuestDisks:
             )
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
-            spill_file = undo.enter_context(closing(WriteSpillFile(self._journal, self.calls)))
+            spool_file = undo.enter_context(closing(SpoolFile(self._journal, self.calls)))
             confirm({disk: volume.identify() for disk, volume in volumes.items()})
             store = DiskStore(
                 journal,
                 volumes,
                 undo_file,
                 overlay_file,
-                spill_file,
+                spool_file,
                 untouched=untouched,
                 booted=booted,
                 mark=mark_of(self._journal),
                 progressed=self._progressed,
-                backlog=self.backlog,
+                apply_lag=self.apply_lag,
                 will_replay=self.baselines.will_replay,
             )
             undo.pop_all()
         self._volumes = volumes
         with self.calls.timing("the guest's volumes"), suppress(OSError):  # verify() reports a volume that is gone
-            self.backlog.open(chain.from_iterable(map(physical_devices, paths.values())))
+            self.apply_lag.open(chain.from_iterable(map(physical_devices, paths.values())))
         return store
 
 

@@ -9,7 +9,7 @@ An epoch with writes is acknowledged after write_ahead(). sync() applies such ep
                    4  write the batches to the volumes   a power failure leaves a mixture, which the replay repairs
                    5  fdatasync the volumes
 
-Writes that exceed the journal are synced to the spill file before their ack, and the batch names them (spill.py).
+Writes that exceed the journal are synced to the spool file before their ack, and the batch names them (spool.py).
 Step 4 applies them first. After step 5, a superblock ends the replay of that batch, and their space is freed.
 
 A resync bypasses the journal (resync.py).
@@ -29,15 +29,15 @@ from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Position, Superblock, UndoEnd, UndoState
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import WriteSet, apply_extents
-from checkpointd.secondary.disk.backlog import Backlog, cost_of
+from checkpointd.secondary.disk.apply_lag import ApplyLag, cost_of
 from checkpointd.secondary.disk.batch import NO_EPOCH, Batch, batch_bytes, batch_capacity
 from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, TooLargeError, errors_of
-from checkpointd.secondary.disk.fingerprint import BEFORE_IMAGES_MAX, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER, Resync
+from checkpointd.secondary.disk.samples import BEFORE_IMAGES_MAX, VolumeSamples
 from checkpointd.secondary.disk.snapshot import DiskSnapshot
-from checkpointd.secondary.disk.spill import Spill, SpillLog
+from checkpointd.secondary.disk.spool import Spool, SpoolLog
 from checkpointd.secondary.disk.stored_state import (
     JOURNAL_DAMAGED,
     StoredDiskState,
@@ -72,8 +72,8 @@ class _Commit:
     """A batch that is not on the volumes yet."""
 
     batch: Batch
-    spill: Spill
-    cost: int  # see backlog.py
+    spool: Spool
+    cost: int  # see apply_lag.py
     position: Position | None = None  # in the journal; None: it is not durable yet
     may_be_durable: bool = False  # a write to the journal has begun
 
@@ -81,7 +81,7 @@ class _Commit:
 class DiskStore:
     """The disks of one guest: a complete epoch on the volumes, and later ones in the journal and in memory.
 
-    One thread adds data, with admit(), spill(), commit(), write_ahead(), discard_admitted() and the resync methods.
+    One thread adds data, with admit(), spool(), commit(), write_ahead(), discard_admitted() and the resync methods.
     Another may call sync() concurrently. Memory: at most three times the size of a journal area, if no epoch is
     admitted before the previous one is durable.
 
@@ -95,14 +95,14 @@ class DiskStore:
         volumes: Mapping[str, File],
         undo_file: LogFile,
         overlay_file: LogFile | None = None,
-        spill_file: SparseLogFile | None = None,
+        spool_file: SparseLogFile | None = None,
         *,
         untouched: bool,
         booted: bool = False,
         mark: HighWaterMark | None = None,
         clock: Callable[[], float] = time.time,
         progressed: Callable[[], object] = lambda: None,
-        backlog: Backlog | None = None,
+        apply_lag: ApplyLag | None = None,
         will_replay: Callable[[Iterable[str]], object] = lambda disks: None,
     ) -> None:
         """Open the volumes as the last process or a power failure left them, and replay the journal. If they were
@@ -113,28 +113,28 @@ class DiskStore:
         crash-consistent and the resync keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, for the
         time of each commit.
         `mark` detects a journal that was rolled back, whose replay would overwrite later writes. `progressed` is called
-        on the writing thread, after each MiB or less of data. `backlog` is kept up to date. `will_replay` is called
+        on the writing thread, after each MiB or less of data. `apply_lag` is kept up to date. `will_replay` is called
         before a replay writes to the volumes.
         """
-        self._clock, self._progressed, self._backlog = clock, progressed, backlog or Backlog()
+        self._clock, self._progressed, self._apply_lag = clock, progressed, apply_lag or ApplyLag()
         self._will_replay = will_replay
         with errors_of(journal):
             # The last process may have been killed before a sync, and what is read here must survive a power failure.
             journal.sync()
-        self._journal = Journal(journal, mark, self._backlog.time_flush)
+        self._journal = Journal(journal, mark, self._apply_lag.time_flush)
         self._volumes = ReplicaVolumes(volumes, self._wrote)
-        self._spill_log = SpillLog(spill_file, volumes)
+        self._spool_log = SpoolLog(spool_file, volumes)
         self._undo_log = UndoLog(undo_file, volumes, progressed)
         # The locks are taken in this order. An ack waits for the second, so the volumes are never used under it.
         self._files = threading.Lock()  # held while the volumes or the undo log are used
         self._log = threading.RLock()  # held while the journal or the overlay log is used
         self._memory = threading.RLock()  # guards the next five
-        self._admitted, self._admitted_spill = WriteSet(), Spill()  # of the uncommitted epoch; the spill is older
+        self._admitted, self._admitted_spool = WriteSet(), Spool()  # of the uncommitted epoch; the spool is older
         self._commits: list[_Commit] = []  # oldest first. The durable ones precede the others
         self._commits_size = 0  # bytes of their data in memory
         self.committed = NO_EPOCH  # the last epoch that was committed
         self._is_applying = False  # the volumes may have a part of `_commits`; also after an error
-        self._applied_spill = Spill()  # is on the volumes, but the superblock may still have it replayed
+        self._applied_spool = Spool()  # is on the volumes, but the superblock may still have it replayed
         self._resync: Resync | None = None  # from its start until it completes, or is rolled back
         self._closed = False  # set by close()
         # Set if the volumes do not belong to the journal. Nothing is written to them or to the journal until
@@ -159,7 +159,7 @@ class DiskStore:
         else:
             self.mismatch = invalidated(superblock)
         if not self.mismatch:
-            self._spill_log.clear()
+            self._spool_log.clear()
         self.overlay_log.detect_records()
         self.committed = self.synced
         self._committed_time = self.time  # when `committed` was current
@@ -179,7 +179,7 @@ class DiskStore:
     @property
     def is_synced(self) -> bool:
         """Whether sync() has nothing to write. Never blocks. Only valid while no sync() is in progress."""
-        pending = self._commits or self._applied_spill or abs(self._committed_time - self.time) > REFRESH
+        pending = self._commits or self._applied_spool or abs(self._committed_time - self.time) > REFRESH
         return self.state is DiskState.CONSISTENT and not pending
 
     @property
@@ -190,13 +190,13 @@ class DiskStore:
     @property
     def commit_needs_journal(self) -> bool:
         """Whether the next commit() has to be written ahead. Without writes, it must still discard the overlay log."""
-        return self._admitted.count > 0 or bool(self._admitted_spill) or self.overlay_log.in_use
+        return self._admitted.count > 0 or bool(self._admitted_spool) or self.overlay_log.in_use
 
     def is_quick_for(self, count: int, size: int) -> bool:
         """Return whether admit() accepts `count` more writes with `size` bytes, and has little to merge. The caller
         holds `lock`.
         """
-        if self.state is not DiskState.CONSISTENT or self._admitted_spill:
+        if self.state is not DiskState.CONSISTENT or self._admitted_spool:
             return False
         extents = self._admitted.count + 2 * count  # see admit()
         return extents <= SHORT_TABLE and batch_bytes(extents, self._admitted.size + size) <= self._journal.area
@@ -216,20 +216,20 @@ class DiskStore:
         return bool(self._commits)
 
     @property
-    def has_committed_spill(self) -> bool:
-        """Whether some of those are in the spill file."""
-        return any(commit.spill for commit in [*self._commits])
+    def has_committed_spool(self) -> bool:
+        """Whether some of those are in the spool file."""
+        return any(commit.spool for commit in [*self._commits])
 
     @property
     def admitted(self) -> list[tuple[str, int, int]]:
         """The WriteSet.spans() that include all writes that were admitted and are not committed."""
         with self._memory:
-            return [*self._admitted_spill.covered.spans(), *self._admitted.spans()]
+            return [*self._admitted_spool.covered.spans(), *self._admitted.spans()]
 
     @property
     def admitted_bytes(self) -> int:
         """The size of those writes."""
-        return self._admitted_spill.records.size + self._admitted.size
+        return self._admitted_spool.records.size + self._admitted.size
 
     @property
     def stored(self) -> StoredDiskState:
@@ -257,27 +257,27 @@ class DiskStore:
                 raise TooLargeError("The disks have changed more in one epoch than the journal holds (disk-journal).")
             self._admitted.update(new)
 
-    def spill(self, new: WriteSet) -> None:
-        """Like admit(), but move these writes and the admitted ones to the spill file. Blocks on I/O. Raises
+    def spool(self, new: WriteSet) -> None:
+        """Like admit(), but move these writes and the admitted ones to the spool file. Blocks on I/O. Raises
         TooLargeError if that file cannot be written, or DiskError. Nothing is admitted then.
         """
         self._require_state(DiskState.CONSISTENT)
         self._volumes.require_valid(new)
         try:
-            spill = self._spill_log.append([self._admitted, new], self._progressed)
+            spool = self._spool_log.append([self._admitted, new], self._progressed)
         except OSError as error:
             raise TooLargeError(
                 f"Cannot store the disk writes of a large epoch beside {self._journal.file.name}: {error.strerror}. "
                 "Check that file system and its free space."
             ) from error
         with self._memory:
-            self._admitted_spill.extend(spill)
+            self._admitted_spool.extend(spool)
             self._admitted = WriteSet()
 
     @property
-    def is_spilling(self) -> bool:
-        """Whether the uncommitted epoch has writes in the spill file."""
-        return bool(self._admitted_spill)
+    def is_spooling(self) -> bool:
+        """Whether the uncommitted epoch has writes in the spool file."""
+        return bool(self._admitted_spool)
 
     def commit(self, epoch: EpochId) -> None:
         """Add the admitted writes to the replica. They are durable after write_ahead()."""
@@ -285,23 +285,23 @@ class DiskStore:
         with self._memory:
             self.committed, self._committed_time = epoch, self._clock()
             if self.commit_needs_journal:
-                if not (self._admitted.count or self._admitted_spill):  # no disk has changed
+                if not (self._admitted.count or self._admitted_spool):  # no disk has changed
                     epoch = self._commits[-1].batch.epoch if self._commits else self.synced
-                batch = Batch(0, epoch, self._admitted, self._committed_time, self._admitted_spill.records)
-                self._add_commit(batch, self._admitted_spill)
-                self._admitted, self._admitted_spill = WriteSet(), Spill()
+                batch = Batch(0, epoch, self._admitted, self._committed_time, self._admitted_spool.records)
+                self._add_commit(batch, self._admitted_spool)
+                self._admitted, self._admitted_spool = WriteSet(), Spool()
 
-    def _add_commit(self, batch: Batch, spill: Spill) -> None:
+    def _add_commit(self, batch: Batch, spool: Spool) -> None:
         """The caller holds `_memory`."""
-        self._commits.append(commit := _Commit(batch, spill, spill.cost + cost_of(batch.writes)))
+        self._commits.append(commit := _Commit(batch, spool, spool.cost + cost_of(batch.writes)))
         self._commits_size += batch.writes.size
-        self._backlog.cost += commit.cost
+        self._apply_lag.cost += commit.cost
 
     def discard_admitted(self) -> None:
         """Drop the uncommitted writes, because the primary will send them again."""
         with self._memory:
-            spill, self._admitted_spill, self._admitted = self._admitted_spill, Spill(), WriteSet()
-        self._spill_log.free(spill)
+            spool, self._admitted_spool, self._admitted = self._admitted_spool, Spool(), WriteSet()
+        self._spool_log.free(spool)
 
     def write_ahead(self) -> bool:
         """Make the committed epochs durable. Waits only for the journal. Returns False if that is full until the next
@@ -377,7 +377,7 @@ class DiskStore:
     def _pending(self) -> list[WriteSet]:
         """Return sets that cover all writes which may not be on the volumes. The caller holds `_memory`."""
         queued = [self._resync.queued] if self._resync else []
-        return [*_covering(self._commits), *queued, self._admitted_spill.covered, self._admitted]
+        return [*_covering(self._commits), *queued, self._admitted_spool.covered, self._admitted]
 
     def hand_over(self) -> EpochId:
         """Sync, and mark the volumes as in use by a guest. The caller then closes them and starts the guest.
@@ -404,8 +404,8 @@ class DiskStore:
             self.overlay_log.close()
             self.discard_admitted()
             while self._commits and not (self._commits[-1].position or self._commits[-1].may_be_durable):
-                self._spill_log.free(self._commits.pop().spill)
-            logs = self._undo_log.file, self._spill_log.file
+                self._spool_log.free(self._commits.pop().spool)
+            logs = self._undo_log.file, self._spool_log.file
             for file in filter(None, (self._journal.file, *logs, *self._volumes.files.values())):
                 file.close()
 
@@ -425,10 +425,10 @@ class DiskStore:
         return Geometry(self.sizes[disk], self._volumes.files[disk].sector)
 
     def read_committed(self, disk: str, offset: int, length: int) -> bytearray:
-        """Read whole sectors of the committed epoch. Waits for a sync() only if that epoch has spilled writes. Any
+        """Read whole sectors of the committed epoch. Waits for a sync() only if that epoch has spooled writes. Any
         thread may call this. A commit during the call may be visible in part. Raises DiskError.
         """
-        if self.has_committed_spill:
+        if self.has_committed_spool:
             self.sync()
         self._require_state(DiskState.CONSISTENT)
         pending = [commit.batch.writes for commit in [*self._commits]]  # first: a sync() changes nothing else
@@ -443,7 +443,7 @@ class DiskStore:
     def take_snapshot(self, snapshot: DiskSnapshot) -> None:
         """Keep the committed epoch in `snapshot` until that is closed, or the next one is taken. Thread-safe."""
         with self._memory:  # as in read_committed()
-            if self.has_committed_spill:
+            if self.has_committed_spool:
                 snapshot.overflow()
             snapshot.take([WriteSet.merged([commit.batch.writes for commit in self._commits])])
             self._volumes.snapshot = snapshot
@@ -483,7 +483,7 @@ class DiskStore:
     def _commit_layer(self, layer: WriteSet, when: float) -> None:
         with self._memory:
             self.committed, self._committed_time = self.synced, when
-            self._add_commit(Batch(0, self.synced, layer, when), Spill())
+            self._add_commit(Batch(0, self.synced, layer, when), Spool())
 
     # ------------------------------------------------------------ administration
 
@@ -570,12 +570,12 @@ class DiskStore:
             with self._resync_step() as resync:
                 resync.begin(point)
                 self.mismatch = None
-                for writes in self._read_spilled(self._admitted_spill):
+                for writes in self._read_spooled(self._admitted_spool):
                     resync.write(writes, point)
-                self._spill_log.clear()
+                self._spool_log.clear()
                 with self._memory:
                     resync.queued.update(self._admitted)
-                    self._admitted, self._admitted_spill = WriteSet(), Spill()
+                    self._admitted, self._admitted_spool = WriteSet(), Spool()
 
     def queue_resync(self, new: WriteSet, point: ResumePoint | None = None) -> None:
         """Queue writes for sync() and finish_resync(). See Resync.queue()."""
@@ -653,7 +653,7 @@ class DiskStore:
         self._discard_overlay_log()
         self.synced = self.committed = NO_EPOCH
         self.time = self._committed_time = 0.0
-        self._volumes.samples = VolumeFingerprint(dict.fromkeys(self._volumes.files, ()))
+        self._volumes.samples = VolumeSamples(dict.fromkeys(self._volumes.files, ()))
 
     # ------------------------------------------------------------ superblocks
 
@@ -705,11 +705,11 @@ class DiskStore:
             return
         self._free_undo_log(superblock)
         self._volumes.samples, self._volumes.before_images = samples_of(superblock), before_images_of(superblock)
-        with errors_of(self._spill_log.file or self._journal.file):
+        with errors_of(self._spool_log.file or self._journal.file):
             commits = [
-                _Commit(batch, spill, 0, position)
+                _Commit(batch, spool, 0, position)
                 for position, batch in batches
-                if (spill := self._spill_log.recover(batch.spilled)) is not None
+                if (spool := self._spool_log.recover(batch.spooled)) is not None
             ]
         if len(commits) < len(batches):
             self.mismatch = JOURNAL_DAMAGED
@@ -738,45 +738,45 @@ class DiskStore:
             volumes.before_images = volumes.before_images.replaced_by(replayed, batches, volumes.files)
             self._write_superblock(DiskState.CONSISTENT, self.synced)
             self._is_applying = True
-            self._backlog.start()
+            self._apply_lag.start()
             try:
                 for writes in self._writes_of(commits):
                     volumes.write(writes)
                 self._is_applying = False
             finally:
-                self._backlog.stop(synced=not self._is_applying)
+                self._apply_lag.stop(synced=not self._is_applying)
             volumes.applied.add(replayed)
             with self._memory:
                 self.synced, self.time = commits[-1].batch.epoch, commits[-1].batch.time
                 del self._commits[: len(commits)]
                 for commit in commits:
                     self._commits_size -= commit.batch.writes.size
-                    self._backlog.cost -= commit.cost
-                    self._applied_spill.extend(commit.spill)
-        if self._applied_spill:
+                    self._apply_lag.cost -= commit.cost
+                    self._applied_spool.extend(commit.spool)
+        if self._applied_spool:
             self._volumes.complete_samples()
             self._write_superblock(DiskState.CONSISTENT, self.synced)
-            self._spill_log.free(self._applied_spill)
-            self._applied_spill = Spill()
+            self._spool_log.free(self._applied_spool)
+            self._applied_spool = Spool()
 
     def _writes_of(self, commits: Sequence[_Commit]) -> Iterator[WriteSet]:
         """Yield their writes in order, merged as far as they are in memory."""
         merging: list[WriteSet] = []
         for commit in commits:
-            if commit.spill:
+            if commit.spool:
                 if merging:
                     yield WriteSet.merged(merging)
-                yield from self._read_spilled(commit.spill)
+                yield from self._read_spooled(commit.spool)
                 merging = []
             merging.append(commit.batch.writes)
         yield WriteSet.merged(merging)
 
-    def _read_spilled(self, spill: Spill) -> Iterator[WriteSet]:
-        with errors_of(self._spill_log.file or self._journal.file):
-            yield from self._spill_log.read(spill.records)
+    def _read_spooled(self, spool: Spool) -> Iterator[WriteSet]:
+        with errors_of(self._spool_log.file or self._journal.file):
+            yield from self._spool_log.read(spool.records)
 
     def _wrote(self, ranges: int, nbytes: int) -> None:
-        self._backlog.wrote(ranges, nbytes)
+        self._apply_lag.wrote(ranges, nbytes)
         self._progressed()
 
     # ------------------------------------------------------------ checks
@@ -795,4 +795,4 @@ class DiskStore:
 
 def _covering(commits: Sequence[_Commit]) -> list[WriteSet]:
     """Return sets that cover all writes of these batches. Only their ranges are meaningful."""
-    return [writes for commit in commits for writes in (commit.spill.covered, commit.batch.writes) if writes.count]
+    return [writes for commit in commits for writes in (commit.spool.covered, commit.batch.writes) if writes.count]

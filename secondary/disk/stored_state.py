@@ -13,8 +13,8 @@ from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Sup
 from checkpointd.devices.block.tracking.write_evidence import RecentWrite
 from checkpointd.devices.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
-from checkpointd.secondary.disk.fingerprint import VolumeFingerprint, read_extent
 from checkpointd.secondary.disk.journal import Journal
+from checkpointd.secondary.disk.samples import VolumeSamples, read_extent
 from checkpointd.util.errors import StateError
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
@@ -36,9 +36,9 @@ class StoredDiskState(NamedTuple):
     time: float  # see Superblock.time
     undo: UndoState
     mismatch: Problem | None = None  # see DiskStore.mismatch
-    samples: VolumeFingerprint = VolumeFingerprint({})
+    samples: VolumeSamples = VolumeSamples({})
     name: str = ""  # see DiskStore.name
-    before_images: VolumeFingerprint = VolumeFingerprint({})  # see VolumeFingerprint.replaced_by()
+    before_images: VolumeSamples = VolumeSamples({})  # see VolumeSamples.replaced_by()
     unapplied: WriteSet = WriteSet()  # the journal's writes, which may be missing from the volumes
 
 
@@ -51,11 +51,11 @@ def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | 
         return None
     batches = [batch for _, batch in journal.read_batches()]
     writes = WriteSet.merged([batch.writes for batch in batches])
-    is_spilled = any(batch.spilled.size for batch in batches)
-    mismatch = invalidated(superblock) or find_mismatch(journal, volumes, None if is_spilled else writes)
+    is_spooled = any(batch.spooled.size for batch in batches)
+    mismatch = invalidated(superblock) or find_mismatch(journal, volumes, None if is_spooled else writes)
     newest = batches[-1] if batches else superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
-    samples = reduce(VolumeFingerprint.after, (batch.writes for batch in batches), samples_of(superblock))
+    samples = reduce(VolumeSamples.after, (batch.writes for batch in batches), samples_of(superblock))
     before = before_images_of(superblock).replaced_by(writes, [batch.writes for batch in batches], volumes)
     stored = StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store)
     return stored._replace(before_images=before, unapplied=writes)
@@ -91,14 +91,14 @@ def recent_writes(journal: StoredDiskState, disk: str, volume: Path) -> tuple[Re
     return tuple(each for each in found if each.offset not in alternating)
 
 
-def before_images_of(superblock: Superblock) -> VolumeFingerprint:
-    """Return VolumeFingerprint.replaced_by() of the writes up to the superblock's sync."""
-    return VolumeFingerprint.unpack(superblock.before_images, superblock.disks)
+def before_images_of(superblock: Superblock) -> VolumeSamples:
+    """Return VolumeSamples.replaced_by() of the writes up to the superblock's sync."""
+    return VolumeSamples.unpack(superblock.before_images, superblock.disks)
 
 
-def samples_of(superblock: Superblock) -> VolumeFingerprint:
+def samples_of(superblock: Superblock) -> VolumeSamples:
     """Return the samples that the volumes have, however much of the replay has reached them."""
-    return VolumeFingerprint.unpack(superblock.samples, superblock.disks)
+    return VolumeSamples.unpack(superblock.samples, superblock.disks)
 
 
 def find_mismatch(journal: Journal, volumes: Mapping[str, File], replayed: WriteSet | None) -> Problem | None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.errors import DiskError, errors_of
-from checkpointd.secondary.disk.fingerprint import AppliedRanges, VolumeFingerprint
+from checkpointd.secondary.disk.samples import AppliedRanges, VolumeSamples
 from checkpointd.util import failpoints
 from checkpointd.util.errors import BUG_HINT
 
@@ -26,8 +26,8 @@ class ReplicaVolumes:
         """
         self.files = files
         self.sizes: Mapping[str, int] = {disk: file.size for disk, file in files.items()}  # a file may be larger
-        self.samples = VolumeFingerprint(dict.fromkeys(files, ()))  # which the volumes have on stable storage
-        self.before_images = self.samples  # see VolumeFingerprint.replaced_by()
+        self.samples = VolumeSamples(dict.fromkeys(files, ()))  # which the volumes have on stable storage
+        self.before_images = self.samples  # see VolumeSamples.replaced_by()
         self.snapshot: DiskSnapshot | None = None  # the last one that was taken
         self._wrote = wrote
         self.applied = AppliedRanges()  # of the batches since the volumes became consistent
@@ -38,7 +38,7 @@ class ReplicaVolumes:
 
     def reset_history(self) -> None:
         """Drop what is known of earlier writes, because the volumes get other sizes or a resync."""
-        self.applied, self.before_images = AppliedRanges(), VolumeFingerprint(dict.fromkeys(self.files, ()))
+        self.applied, self.before_images = AppliedRanges(), VolumeSamples(dict.fromkeys(self.files, ()))
 
     def write(self, writes: WriteSet) -> None:
         """Write to the volumes, sync them, and update `samples`. Raises DiskFailedError."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, assert_never
 
 from checkpointd.daemon.status import SecondaryVmStatus
-from checkpointd.devices.net.packet_mirror import decode_records
+from checkpointd.devices.net.packet_feed import decode_records
 from checkpointd.secondary.colo import machine as colo
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.colo.instance import VmInstance, log_bug
@@ -96,7 +96,7 @@ class TimeSlice:
 
 
 class SecondaryVmDriver:
-    """Connects one guest's secondary VM to the packet mirror. A failure here ends only the attempt at COLO.
+    """Connects one guest's secondary VM to the packet feed. A failure here ends only the attempt at COLO.
 
     The guest's driver has to handle a returned event before any other.
     """
@@ -131,7 +131,7 @@ class SecondaryVmDriver:
         self._slice = TimeSlice(host.clock)
         self._is_turn_queued = False
         self._watched_fd: int | None = None  # the VM's, while it is compared and the comparator can take its output
-        self._mirror: tuple[Peer, Header] | None = None  # the last MIRROR, to whose connection an OUTPUT_ACK goes
+        self._feed: tuple[Peer, Header] | None = None  # the last FEED, to whose connection an OUTPUT_ACK goes
         self._acked_frames = 0  # the count of this comparison's last OUTPUT_ACK
         self._waiting_acks: list[tuple[tuple[Peer, Header], ev.SendOutputAck]] = []  # for the overlay log
         self._interval_ns = 0  # see on_request()
@@ -172,15 +172,15 @@ class SecondaryVmDriver:
         """Call this after each event of the guest's machine."""
         return colo.ReplicaChanged() if self.machine.is_active or self.report.lost else None
 
-    def on_mirror(self, peer: Peer, header: Header, payload: BytesLike) -> NextEvent:
-        """Handle a MIRROR of the current session. Raises FrameError."""
+    def on_feed(self, peer: Peer, header: Header, payload: BytesLike) -> NextEvent:
+        """Handle a FEED of the current session. Raises FrameError."""
         try:
             records = [*decode_records(bytes(payload))]
         except ValueError as error:
-            raise FrameError("payload", f"is not a series of mirror records: {error}") from None
+            raise FrameError("payload", f"is not a series of feed records: {error}") from None
         if self._comparator is None:
             return None
-        self._mirror = peer, header
+        self._feed = peer, header
 
         def add_records(comparator: Comparator) -> None:
             for record in records:
@@ -192,13 +192,13 @@ class SecondaryVmDriver:
         """Send an OUTPUT_ACK once the VM's disk writes are durable. If it is lost, or that fails, the next one or a
         checkpoint releases its frames.
         """
-        assert self._mirror is not None, "frames have been compared"
+        assert self._feed is not None, "frames have been compared"
         overlay = self._instance.overlay if self._instance else None
         needs_log = overlay is not None and self._worker.disks.retain(overlay)
         if not (needs_log or self._waiting_acks):
-            self._send_output_ack(self._mirror, step)
+            self._send_output_ack(self._feed, step)
             return
-        self._waiting_acks.append((self._mirror, step))
+        self._waiting_acks.append((self._feed, step))
         if len(self._waiting_acks) == 1:
             self._log_overlay()
 
@@ -210,14 +210,14 @@ class SecondaryVmDriver:
     def on_overlay_logged(self, event: OverlayLogged) -> NextEvent:
         logged, self._waiting_acks = self._waiting_acks[: event.count], self._waiting_acks[event.count :]
         if event.ok and not self._replica.is_past_claim:
-            for mirror, step in logged:
-                self._send_output_ack(mirror, step)
+            for feed, step in logged:
+                self._send_output_ack(feed, step)
         if self._waiting_acks:
             self._log_overlay()
         return self._next_result()
 
-    def _send_output_ack(self, mirror: tuple[Peer, Header], step: ev.SendOutputAck) -> None:
-        peer, header = mirror
+    def _send_output_ack(self, feed: tuple[Peer, Header], step: ev.SendOutputAck) -> None:
+        peer, header = feed
         failpoints.point("secondary.before-output-ack")
         output_ack = OutputAck(step.base, step.output_epoch, step.count)
         self._server.send_bulk(peer, *output_ack.frame(header.session, header.term))
@@ -316,9 +316,9 @@ class SecondaryVmDriver:
             return colo.VmFailed(error)
         if not self.machine.ready:
             return None
-        if comparator.matched > self._acked_frames and comparator.output_epoch is not None and self._mirror:
+        if comparator.matched > self._acked_frames and comparator.output_epoch is not None and self._feed:
             self._acked_frames = comparator.matched
-            return ev.OutputMatched(self._mirror[1].session, base, comparator.output_epoch, self._acked_frames)
+            return ev.OutputMatched(self._feed[1].session, base, comparator.output_epoch, self._acked_frames)
         if self.report.divergence is not None:
             return None
         full = overlay is not None and (overlay.fill >= OVERLAY_LEVEL or disks.overlay_log_full)
@@ -387,7 +387,7 @@ class SecondaryVmDriver:
             case colo.ReportEnd(text):
                 return ev.SecondaryVmEnded(text, has_disks=self._worker.disks.retained_overlay is not None)
             case colo.CloseVm():
-                self._instance = self._comparator = self._mirror = None
+                self._instance = self._comparator = self._feed = None
                 if instance is not None:
                     instance.interrupt()
                     self._jobs.submit(instance.close)

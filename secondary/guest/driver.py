@@ -396,8 +396,8 @@ class GuestDriver:
     def on_bulk(self, peer: Peer, frames: BulkFrames) -> None:
         """Handle a bulk message of the current session and term. Raises FrameError."""
         header, payload = frames[0]  # only frames of a part share a message
-        if header.kind is Kind.MIRROR:  # on a separate connection, whose faults do not suspend the session
-            if result := self._colo.on_mirror(peer, header, payload):
+        if header.kind is Kind.FEED:  # on a separate connection, whose faults do not suspend the session
+            if result := self._colo.on_feed(peer, header, payload):
                 self.handle(result)
             return
         self._connections.bulk_peer = peer
@@ -567,7 +567,7 @@ class GuestDriver:
                 self._on_reply_ready(event)
             case SwitchoverChecked(problem):
                 self._tick_fitness()
-                result = ev.SwitchoverRequested(problem or self._agent_problem(), self._worker.disks.backlog.problem)
+                result = ev.SwitchoverRequested(problem or self._agent_problem(), self._worker.disks.apply_lag.problem)
             case FenceChecked() | HostChecked():
                 self._on_checked(event)
             case ReplicaChecked(damage):
@@ -738,7 +738,7 @@ class GuestDriver:
             commit_ns=self._receiver.commit_ns,
             dropped_epoch=self.machine.session.dropped_epoch,
             storage_responds=self._volume_monitor.responds(),
-            write_window=disks.backlog.write_window,
+            write_window=disks.apply_lag.write_window,
         )
         self._send(ack)
 

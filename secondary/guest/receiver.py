@@ -217,7 +217,7 @@ class EpochReceiver:
         elif self.waiting_since_ns is None:
             self.waiting_since_ns = now_ns
         self._disk_steps = steps
-        if self._is_blocked_by_disks:  # the backlog shrinks during a sync, and the delay has a limit
+        if self._is_blocked_by_disks:  # the apply lag shrinks during a sync, and the delay has a limit
             self.on_disks_synced()
         self._yield_pages(now_ns)
 

@@ -212,7 +212,7 @@ class SwitchoverRequested:
     """The primary has sent SWITCHOVER_REQUEST, and this host has been checked since."""
 
     problem: Problem | None  # why this host could not start the guest now
-    backlog: Problem | None = None  # why that would take too long
+    apply_lag: Problem | None = None  # why that would take too long
 
 
 @dataclass(frozen=True, slots=True)

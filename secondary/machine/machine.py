@@ -680,11 +680,11 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Alarm(reason))
 
     def _on_switchover_requested(self, event: ev.SwitchoverRequested) -> None:
-        """The backlog comes last, because the primary ignores it if the guest has to move."""
+        """The apply lag comes last, because the primary ignores it if the guest has to move."""
         problem = event.problem
         if self.state is not SecondaryState.STANDBY or not self.accepts_epochs:
             problem = problem or self.reason or failover_problems.HANDOVER_WITHOUT_REPLICA
-        self._emit(ev.SendSwitchoverReply(problem or self.fitness.failure or event.backlog))
+        self._emit(ev.SendSwitchoverReply(problem or self.fitness.failure or event.apply_lag))
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
         """Record that the old guest is paused, for which the arbiter orders the claim. After a yield it has run beyond

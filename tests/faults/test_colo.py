@@ -51,7 +51,7 @@ class Colo:
         self.client = KvClient(self.transport, "client", timeout=LIMIT)
         self.checker = KvChecker()
         until(lambda: self.engine.service._machine.scheduler.interval_ns == HOUR, "the end of periodic checkpoints")
-        self.checkpoint()  # one that the packet mirror includes
+        self.checkpoint()  # one that the packet feed includes
         self.wait_for_rollback()
 
     @property

@@ -189,13 +189,13 @@ def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tm
         on.start_secondary("--disk-journal", "1MiB")
         primary = on.start_primary()
         primary.state("protected")
-        (spill,), changes = find_files(short_tmp_path, "*.spill"), set()
+        (spool,), changes = find_files(short_tmp_path, "*.spool"), set()
 
-        def has_spilled() -> bool:
-            changes.add(spill.stat().st_mtime_ns)
+        def has_spooled() -> bool:
+            changes.add(spool.stat().st_mtime_ns)
             return len(changes) > 4
 
-        until(has_spilled, "spilled epochs")
+        until(has_spooled, "spooled epochs")
         assert "protected ->" not in primary.log.read_text()
         Scenario(plan, on, report).kill(MACHINE)
         status = wait_failover(on)

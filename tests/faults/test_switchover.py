@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
-from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
+from checkpointd.devices.block.tracking.change_log import STOP_SAMPLES
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy
 from checkpointd.hypervisor.embedded import toolstack
@@ -72,7 +72,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             source, target = target, source
         assert client.get("n").value == "3"
         assert read[0] >= DISK // 2, "the meter detects a comparison of all data"
-        assert max(read[1:]) <= (2 * FINGERPRINT_REGIONS + 8) * REGION_BYTES, read  # the fingerprint is read twice
+        assert max(read[1:]) <= (2 * STOP_SAMPLES + 8) * REGION_BYTES, read  # the samples are read twice
 
 
 def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_path: Path) -> None:

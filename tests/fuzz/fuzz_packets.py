@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import RST, Datagram, Purpose, Segment, parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
 from tests.support.examples.ethernet import ACK, FIN, SYN, TIMESTAMPS, V4, V6, sack, virtio
@@ -82,8 +82,8 @@ def check(frames: list[bytes], rng: random.Random) -> int:
     comparator = Comparator(parse_ethernet, LIMITS)
     inherited = rng.random() < 0.3
     for number, frame in enumerate(frames if inherited else (), 1):
-        comparator.record(MirrorRecord(rng.choice((RecordKind.INPUT, RecordKind.OUTPUT)), 0, 1, number, frame))
-    comparator.record(MirrorRecord(RecordKind.CHECKPOINT, 0, 1, 1))
+        comparator.record(FeedRecord(rng.choice((RecordKind.INPUT, RecordKind.OUTPUT)), 0, 1, number, frame))
+    comparator.record(FeedRecord(RecordKind.CHECKPOINT, 0, 1, 1))
     comparator.start(1)
     primary: list[bytes] = []
     produced: set[tuple[object, object]] = set()
@@ -92,13 +92,13 @@ def check(frames: list[bytes], rng: random.Random) -> int:
         comparator.tick(now, 12)
         before, roles = comparator.matched, rng.choice(("s", "s", "sp", "sp", "sp", "p", "i"))
         if "i" in roles:
-            comparator.record(MirrorRecord(RecordKind.INPUT, 0, 2, 0, frame))
+            comparator.record(FeedRecord(RecordKind.INPUT, 0, 2, 0, frame))
         if "s" in roles:
             produced |= contents(frame)
             comparator.vm_output(0, frame)
         if "p" in roles:
             primary.append(frame)
-            comparator.record(MirrorRecord(RecordKind.OUTPUT, 0, 2, len(primary), frame))
+            comparator.record(FeedRecord(RecordKind.OUTPUT, 0, 2, len(primary), frame))
         assert before <= comparator.matched <= len(primary)
         for released in primary[before : comparator.matched]:
             assert parse_ethernet(released) is not None

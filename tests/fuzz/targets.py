@@ -28,7 +28,7 @@ from checkpointd.devices.block import nbd_transmission as nbd
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.overlay import DiskOverlay, _Export
 from checkpointd.devices.block.write_set import WriteSet
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind, decode_records
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind, decode_records
 from checkpointd.ha import requests
 from checkpointd.ha.schema import ClusterState
 from checkpointd.hypervisor.base import PAGE_SIZE, AllowLists
@@ -319,8 +319,8 @@ def epoch_content(data: bytes) -> bool:
     return True
 
 
-@target([MirrorRecord(RecordKind.OUTPUT, 0, 1, 1, b"frame").encode() * 2], ValueError)
-def packet_mirror(data: bytes) -> bool:
+@target([FeedRecord(RecordKind.OUTPUT, 0, 1, 1, b"frame").encode() * 2], ValueError)
+def packet_feed(data: bytes) -> bool:
     return bool(list(decode_records(data)))
 
 

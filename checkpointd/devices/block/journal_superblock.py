@@ -75,7 +75,7 @@ class Superblock:
     epoch: EpochId  # the last epoch that was complete on the volumes; (0, 0): none
     disks: _DiskSizes  # the size of each, in bytes
     store: str  # identifies this journal: 32 random hex digits, chosen with its first superblock
-    samples: bytes = b""  # the volumes' fingerprint (secondary/disk/fingerprint.py)
+    samples: bytes = b""  # of the volumes' content (secondary/disk/samples.py)
     time: float = 0.0  # s since 1970; when the guest's disks were last known to equal `epoch`. 0: never
     undo: UndoState = UndoState.NONE
     undo_end: UndoEnd = UndoEnd()  # noqa: RUF009 - immutable

@@ -13,7 +13,7 @@ import sys
 from dataclasses import dataclass
 from typing import Any, Protocol, Self
 
-from checkpointd.devices.net.packet_mirror import mirror_socket_pair
+from checkpointd.devices.net.packet_feed import feed_socket_pair
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,14 +76,14 @@ class OutputBuffer(Protocol):
         """
         ...
 
-    def open_mirror(self) -> socket.socket:
-        """Start the packet mirror (packet_mirror.py), replacing an open one. Returns its non-blocking reading end,
+    def open_feed(self) -> socket.socket:
+        """Start the packet feed (packet_feed.py), replacing an open one. Returns its non-blocking reading end,
         which the caller closes. Each message is one record of up to MAX_RECORD bytes. Raises HypervisorError.
         """
         ...
 
-    def close_mirror(self) -> None:
-        """Stop the packet mirror. Idempotent."""
+    def close_feed(self) -> None:
+        """Stop the packet feed. Idempotent."""
         ...
 
     def unplug(self) -> None:
@@ -120,7 +120,7 @@ class NullOutput:
     """An OutputBuffer that leaves the guest's output unchanged, for `save`."""
 
     def __init__(self) -> None:
-        self._mirror: socket.socket | None = None
+        self._feed: socket.socket | None = None
 
     @property
     def table(self) -> None:
@@ -139,14 +139,14 @@ class NullOutput:
     def release_frames(self, output_epoch: int, count: int) -> None:
         pass
 
-    def open_mirror(self) -> socket.socket:
-        self.close_mirror()
-        reading, self._mirror = mirror_socket_pair()  # no record is ever written
+    def open_feed(self) -> socket.socket:
+        self.close_feed()
+        reading, self._feed = feed_socket_pair()  # no record is ever written
         return reading
 
-    def close_mirror(self) -> None:
-        if self._mirror is not None:
-            self._mirror.close()
+    def close_feed(self) -> None:
+        if self._feed is not None:
+            self._feed.close()
 
     def unplug(self) -> None:
         pass

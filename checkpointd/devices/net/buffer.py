@@ -31,7 +31,7 @@ from typing import Final
 from checkpointd.devices.net import state, tc
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.devices.net.checks import check_interface
-from checkpointd.devices.net.packet_mirror import mirror_socket_pair
+from checkpointd.devices.net.packet_feed import feed_socket_pair
 from checkpointd.devices.net.packet_socket import open_capture
 from checkpointd.devices.net.state import OutputState, PluggedInterface
 from checkpointd.native.netbuf import NetBuffer
@@ -43,7 +43,7 @@ from checkpointd.util.proc import identify, is_this_boot
 log = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT: Final = 1.0  # s; time to transmit released frames when protection ends. Each takes microseconds
-UNKNOWN_INTERFACE: Final = 0xFFFF  # in mirror records; the secondary VM has no such NIC, so it matches nothing
+UNKNOWN_INTERFACE: Final = 0xFFFF  # in feed records; the secondary VM has no such NIC, so it matches nothing
 
 
 class NetworkOutput:
@@ -78,8 +78,8 @@ class NetworkOutput:
         self._state = OutputState(identify(), uuid, name, domid, may_unplug=self._unplugged)  # as it is on disk
         self._path = path
         self._lock = threading.Lock()  # for _clsact, _state and _taps; never held across slow kernel calls
-        self._filter_lock = threading.Lock()  # serialises changes of the filters and of the mirror
-        self._mirroring = False
+        self._filter_lock = threading.Lock()  # serialises changes of the filters and of the feed
+        self._forwarding = False
         self._taps: dict[int, int] = {}  # the index of each interface's tap
         self._repairs = 0  # see OutputStats; incremented by sync_interfaces()
         self._netbuf: NetBuffer | None = NetBuffer(limit_bytes)
@@ -117,36 +117,36 @@ class NetworkOutput:
     def release_frames(self, output_epoch: int, count: int) -> None:
         self._require_open().release_frames(output_epoch, count)
 
-    def open_mirror(self) -> socket.socket:
+    def open_feed(self) -> socket.socket:
         with self._filter_lock:
             netbuf = self._require_open()
             try:
                 for index in self._taps:
                     self._capture(index)
-                reading, writing = mirror_socket_pair()
+                reading, writing = feed_socket_pair()
             except OSError as error:
-                self._stop_mirror()
+                self._stop_feed()
                 raise HypervisorError(
-                    f"Cannot mirror the guest's packets: {error.strerror}. COLO mode is unavailable. Check that the "
+                    f"Cannot forward the guest's packets: {error.strerror}. COLO mode is unavailable. Check that the "
                     "primary has CAP_NET_RAW and may use AF_PACKET sockets."
                 ) from error
-            netbuf.set_mirror(writing.detach())
-            self._mirroring = True
+            netbuf.set_feed(writing.detach())
+            self._forwarding = True
             return reading
 
-    def close_mirror(self) -> None:
+    def close_feed(self) -> None:
         with self._filter_lock:
-            self._stop_mirror()
+            self._stop_feed()
 
-    def _stop_mirror(self) -> None:
-        self._mirroring = False
+    def _stop_feed(self) -> None:
+        self._forwarding = False
         if self._netbuf is not None:
-            self._netbuf.set_mirror(None)
+            self._netbuf.set_feed(None)
             for index in self._taps:
                 self._netbuf.set_capture(str(index), None)
 
     def _capture(self, index: int) -> None:
-        """Mirror the input of an interface, unless it has disappeared. Raises OSError."""
+        """Forward the input of an interface, unless it has disappeared. Raises OSError."""
         while (name := tc.name_of(index)) is not None:
             try:
                 self._require_open().set_capture(str(index), open_capture(name))
@@ -269,12 +269,12 @@ class NetworkOutput:
                 raise
             tc.set_redirect(index, tap.index)
             failpoints.point("output.redirected")
-        if self._mirroring:
+        if self._forwarding:
             try:
                 self._capture(index)
             except OSError as error:
                 log.warning(
-                    "Cannot mirror the input of %s: %s. Its traffic causes checkpoints, as in Remus mode. Restart "
+                    "Cannot forward the input of %s: %s. Its traffic causes checkpoints, as in Remus mode. Restart "
                     "`checkpointd primary` for the guest to retry.",
                     tc.name_of(index),
                     error.strerror,
@@ -309,7 +309,7 @@ class NetworkOutput:
             if self._netbuf is None:
                 return
             try:
-                self._stop_mirror()
+                self._stop_feed()
                 if self._unplugged:
                     self._drain(self._netbuf)
             finally:

@@ -20,7 +20,7 @@ from typing import Final
 
 from checkpointd.devices.net import packet_socket, tc
 from checkpointd.devices.net.checks import check_interface
-from checkpointd.devices.net.packet_mirror import MAX_RECORD
+from checkpointd.devices.net.packet_feed import MAX_RECORD
 from checkpointd.devices.net.rtnetlink import Netlink
 from checkpointd.native import bpf_redirect
 from checkpointd.util.errors import HypervisorError

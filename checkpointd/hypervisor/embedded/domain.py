@@ -23,7 +23,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.net.base import OutputStats
-from checkpointd.devices.net.packet_mirror import mirror_socket_pair
+from checkpointd.devices.net.packet_feed import feed_socket_pair
 from checkpointd.hypervisor.base import (
     EXTENT_PAGES,
     PAGE_SIZE,
@@ -146,7 +146,7 @@ class EmbeddedOutput:
         """`send` sends a request with descriptors to the guest's host."""
         self._client = client
         self._request = send
-        self._mirror: socket.socket | None = None  # the writing end, which the guest's host shares
+        self._feed: socket.socket | None = None  # the writing end, which the guest's host shares
 
     @property
     def table(self) -> int:
@@ -165,28 +165,28 @@ class EmbeddedOutput:
     def release_frames(self, output_epoch: int, count: int) -> None:
         lib.client_release_frames(self._attached(), output_epoch, count)
 
-    def open_mirror(self) -> socket.socket:
+    def open_feed(self) -> socket.socket:
         self._attached()
-        self.close_mirror()
+        self.close_feed()
         try:
-            reading, self._mirror = mirror_socket_pair()
+            reading, self._feed = feed_socket_pair()
         except OSError as error:
             raise HypervisorError(
-                f"Cannot open the packet mirror: {error.strerror}. Check this process's limit of open files."
+                f"Cannot open the packet feed: {error.strerror}. Check this process's limit of open files."
             ) from error
         try:
-            self._request({"op": "mirror"}, [self._mirror.fileno()])
+            self._request({"op": "feed"}, [self._feed.fileno()])
         except BaseException:
             reading.close()
-            self.close_mirror()
+            self.close_feed()
             raise
         return reading
 
-    def close_mirror(self) -> None:
-        mirror, self._mirror = self._mirror, None
-        if mirror is not None:
-            with mirror:
-                mirror.shutdown(socket.SHUT_WR)  # the host's next record fails, which ends its mirroring
+    def close_feed(self) -> None:
+        feed, self._feed = self._feed, None
+        if feed is not None:
+            with feed:
+                feed.shutdown(socket.SHUT_WR)  # the host's next record fails, which ends its forwarding
 
     def unplug(self) -> None:
         lib.client_unplug(self._attached())
@@ -208,7 +208,7 @@ class EmbeddedOutput:
 
     def detach(self) -> None:
         """Refuse further calls, because the domain is closed. Buffered packets stay buffered."""
-        self.close_mirror()
+        self.close_feed()
         self._client = None
 
     def _attached(self) -> Any:

@@ -308,10 +308,10 @@ class GuestHost:
             case "enable-log":
                 self._require_engine(connection)
                 check(lib.host_enable_log(self._pointer), "The dirty log is already enabled")
-            case "mirror":
+            case "feed":
                 self._require_engine(connection)
-                (mirror,) = descriptors
-                lib.host_set_mirror(self._pointer, os.dup(mirror))
+                (feed,) = descriptors
+                lib.host_set_feed(self._pointer, os.dup(feed))
             case "watch-disk":
                 self._require_engine(connection)
                 lib.disk_watch(self._disk())

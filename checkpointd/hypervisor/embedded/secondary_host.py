@@ -1,7 +1,7 @@
 """The process of an embedded guest's secondary VM (COLO). secondary_vm.py starts and controls it.
 
-The VM repeats the steps of the primary VM. Each mirrored input names its step, and the VM never runs ahead of the
-mirror, so both produce the same replies. It has no domain directory and no address, and it exits with the secondary.
+The VM repeats the steps of the primary VM. Each forwarded input names its step, and the VM never runs ahead of the
+feed, so both produce the same replies. It has no domain directory and no address, and it exits with the secondary.
 After a promotion the process is an ordinary guest host, on the VM's memory.
 """
 
@@ -28,9 +28,9 @@ from checkpointd.hypervisor.embedded.volume import BLOCK
 from checkpointd.util import codec, failpoints, syscalls
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 
-_STEP = struct.Struct("=QQI4x")  # struct mirrored_step in csrc/nic.h: step, last input, kind. A datagram follows
+_STEP = struct.Struct("=QQI4x")  # struct forwarded_step in csrc/nic.h: step, last input, kind. A datagram follows
 ADDRESS_BYTES: int = ffi.sizeof("struct datagram")  # before the payload of a datagram: the peer's address
-FRAME_MAX: int = _STEP.size + ADDRESS_BYTES + lib.MIRRORED_MAX  # bytes
+FRAME_MAX: int = _STEP.size + ADDRESS_BYTES + lib.FORWARDED_MAX  # bytes
 
 # The transmission phase of the NBD protocol (the NBD project's doc/proto.md).
 _NBD_REQUEST = struct.Struct(">IIQQI")  # magic, flags and command, cookie, offset, length
@@ -76,7 +76,7 @@ class SecondaryGuest:
         os.lseek(self._input_log, 0, os.SEEK_SET)
 
     def execute(self, frame: bytes) -> bytes | None:
-        """Run the guest up to a mirrored step, and return that step's reply, if any. Raises HypervisorError.
+        """Run the guest up to a forwarded step, and return that step's reply, if any. Raises HypervisorError.
 
         A step that follows a lost input is ignored. The VM then stays where it is until the next rollback.
         """
@@ -84,7 +84,7 @@ class SecondaryGuest:
         current = lib.guest_step_number(self._machine)
         if not last_input <= current < step:
             return None
-        check(lib.guest_ticks(self._machine, step - 1 - current), "The secondary VM cannot reach a mirrored step")
+        check(lib.guest_ticks(self._machine, step - 1 - current), "The secondary VM cannot reach a forwarded step")
         address, data = frame[_STEP.size : _STEP.size + ADDRESS_BYTES], frame[_STEP.size + ADDRESS_BYTES :]
         peer = ffi.from_buffer("struct datagram *", address)
         if kind == lib.STEP_DISK_DONE and not self._write_block(int.from_bytes(data, sys.byteorder)):

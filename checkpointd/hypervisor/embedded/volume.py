@@ -172,7 +172,7 @@ class EmbeddedVolume:
             self._change_log.stop(self.era_file, self._opened.source)
         except OSError as error:
             log.warning(
-                "Cannot store the fingerprint of the guest's disk: %s. The next resync may compare the entire disk. "
+                "Cannot store the checksums of the guest's disk: %s. The next resync may compare the entire disk. "
                 "No action is needed.",
                 error,
             )

@@ -17,7 +17,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "backlog.h"
+#include "softnet.h"
 #include "clock.h"
 #include "event.h"
 
@@ -61,7 +61,7 @@ struct ck_netbuf {
 
     uint64_t round;     /* incremented to synchronise with the threads */
     int reader_wake;           /* eventfd that wakes the reader; the transmitter uses the ring's */
-    int backlog;        /* see backlog.h */
+    int softnet;        /* see softnet.h */
     bool stop;
     pthread_mutex_t lock;
     pthread_cond_t changed;
@@ -169,8 +169,8 @@ static void read_capture(struct ck_netbuf *netbuf, const struct tap *tap, int fd
             insert_tag(&header, frame, &aux);
         }
         memcpy(frame - sizeof header, &header, sizeof header);
-        ck_packet_ring_mirror_input(netbuf->ring, tap->interface, epoch, frame - sizeof header,
-                                    (uint32_t)(sizeof header + bytes));
+        ck_packet_ring_forward_input(netbuf->ring, tap->interface, epoch, frame - sizeof header,
+                                     (uint32_t)(sizeof header + bytes));
     }
 }
 
@@ -257,8 +257,8 @@ static void *write_frames(void *argument)
         publish(netbuf, &netbuf->transmitter.started, round);
         if ((frame = ck_packet_ring_peek(netbuf->ring))) {
             ck_packet_ring_pop(netbuf->ring, write_frame(netbuf, frame));
-            if (++written % CK_BACKLOG_FRAMES == 0)
-                ck_backlog_wait(netbuf->backlog);
+            if (++written % CK_SOFTNET_FRAMES == 0)
+                ck_softnet_wait(netbuf->softnet);
             continue;
         }
         publish(netbuf, &netbuf->transmitter.idle, round);
@@ -333,9 +333,9 @@ void ck_netbuf_remove(struct ck_netbuf *netbuf, uint32_t number)
     close(fd);
 }
 
-void ck_netbuf_set_mirror(struct ck_netbuf *netbuf, int fd)
+void ck_netbuf_set_feed(struct ck_netbuf *netbuf, int fd)
 {
-    ck_packet_ring_set_mirror(netbuf->ring, fd);
+    ck_packet_ring_set_feed(netbuf->ring, fd);
 }
 
 void ck_netbuf_set_capture(struct ck_netbuf *netbuf, uint32_t number, int fd)
@@ -436,7 +436,7 @@ int ck_netbuf_new(uint64_t limit_bytes, struct ck_netbuf **out)
     pthread_condattr_destroy(&monotonic);
     netbuf->output = (struct ck_output){ .self = netbuf, .close = output_close };
     ck_packet_ring_init_state(&netbuf->state, limit_bytes);
-    netbuf->backlog = ck_backlog_open();
+    netbuf->softnet = ck_softnet_open();
     netbuf->reader_wake = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     int rc = netbuf->reader_wake < 0 ? -errno : ck_packet_ring_new(&netbuf->state, FRAME_MAX, &netbuf->ring);
     /* Signals are for Python's threads. */
@@ -476,8 +476,8 @@ void ck_netbuf_free(struct ck_netbuf *netbuf)
     }
     if (netbuf->reader_wake >= 0)
         close(netbuf->reader_wake);
-    if (netbuf->backlog >= 0)
-        close(netbuf->backlog);
+    if (netbuf->softnet >= 0)
+        close(netbuf->softnet);
     ck_packet_ring_free(netbuf->ring);
     pthread_cond_destroy(&netbuf->changed);
     pthread_mutex_destroy(&netbuf->lock);

@@ -35,14 +35,14 @@ void ck_netbuf_release_frames(struct ck_netbuf *netbuf, uint64_t epoch, uint64_t
 void ck_netbuf_unplug(struct ck_netbuf *netbuf);
 
 /* Add a tap and take ownership of it. Returns its number, or a negative errno, in which case the caller keeps the tap.
- * `interface` is for its mirror records. Calls of this function and of the next three must be serialised. */
+ * `interface` is for its feed records. Calls of this function and of the next three must be serialised. */
 int64_t ck_netbuf_add(struct ck_netbuf *netbuf, int tap, uint16_t interface);
 /* Close a tap and its capture socket, and drop its buffered frames. */
 void ck_netbuf_remove(struct ck_netbuf *netbuf, uint32_t number);
-/* See ck_packet_ring_set_mirror(). */
-void ck_netbuf_set_mirror(struct ck_netbuf *netbuf, int fd);
+/* See ck_packet_ring_set_feed(). */
+void ck_netbuf_set_feed(struct ck_netbuf *netbuf, int fd);
 /* Close the capture socket of a tap, if any, and take ownership of `fd`; -1: none. It is a non-blocking packet socket
- * with PACKET_VNET_HDR, PACKET_AUXDATA and SO_TIMESTAMPNS. Its frames are mirrored as the guest's input, in the format
+ * with PACKET_VNET_HDR, PACKET_AUXDATA and SO_TIMESTAMPNS. Its frames are forwarded as the guest's input, in the format
  * of a tap. */
 void ck_netbuf_set_capture(struct ck_netbuf *netbuf, uint32_t number, int fd);
 /* Return the number of dropped frames of a tap. */

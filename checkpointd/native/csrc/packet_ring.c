@@ -46,9 +46,9 @@ struct ck_packet_ring {
     uint64_t most;              /* maximum size of a frame in bytes, including its struct ck_frame */
     int wake_fd, pending_fd;
 
-    int mirror_fd;              /* changes only while `mirroring` and `mirror_users` are 0 */
-    uint32_t mirroring;
-    uint32_t mirror_users;      /* threads that may be using `mirror_fd` */
+    int feed_fd;                /* changes only while `forwarding` and `feed_users` are 0 */
+    uint32_t forwarding;
+    uint32_t feed_users;        /* threads that may be using `feed_fd` */
 
     /* Owned by the writer. The reader loads `head` first, then `left`. */
     uint64_t head;
@@ -168,7 +168,7 @@ int ck_packet_ring_new(struct ck_packet_ring_state *state, uint32_t most, struct
     ring->capacity = (ring->limit + 15) / 16 * 16 + 2 * ring->most;
     for (ring->lap = 1; ring->lap < ring->capacity; ring->lap *= 2) { }
     ring->left = UINT64_MAX;
-    ring->mirror_fd = -1;
+    ring->feed_fd = -1;
     ring->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     ring->pending_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     /* Pages are populated on first use. */
@@ -193,7 +193,7 @@ void ck_packet_ring_free(struct ck_packet_ring *ring)
         close(ring->wake_fd);
     if (ring->pending_fd >= 0)
         close(ring->pending_fd);
-    ck_packet_ring_set_mirror(ring, -1);
+    ck_packet_ring_set_feed(ring, -1);
     free(ring);
 }
 
@@ -212,39 +212,39 @@ void ck_packet_ring_wake(struct ck_packet_ring *ring)
     event_signal(ring->wake_fd);
 }
 
-/* ---- the packet mirror ---- */
+/* ---- the packet feed ---- */
 
-void ck_packet_ring_set_mirror(struct ck_packet_ring *ring, int fd)
+void ck_packet_ring_set_feed(struct ck_packet_ring *ring, int fd)
 {
-    STORE(ring->mirroring, 0);
-    while (LOAD(ring->mirror_users))    /* for one non-blocking send */
+    STORE(ring->forwarding, 0);
+    while (LOAD(ring->feed_users))    /* for one non-blocking send */
         sched_yield();
-    if (ring->mirror_fd >= 0)
-        close(ring->mirror_fd);
-    ring->mirror_fd = fd;
-    STORE(ring->mirroring, fd >= 0);
+    if (ring->feed_fd >= 0)
+        close(ring->feed_fd);
+    ring->feed_fd = fd;
+    STORE(ring->forwarding, fd >= 0);
 }
 
-static void mirror(struct ck_packet_ring *ring, struct ck_mirror_record record, const void *data)
+static void forward(struct ck_packet_ring *ring, struct ck_feed_record record, const void *data)
 {
     struct iovec parts[] = { { &record, sizeof record }, { (void *)(uintptr_t)data, record.bytes } };
     struct msghdr message = { .msg_iov = parts, .msg_iovlen = 2 };
 
-    ADD(ring->mirror_users, 1);
-    /* Check again: only now does ck_packet_ring_set_mirror() wait for this thread. */
-    if (LOAD(ring->mirroring) && sendmsg(ring->mirror_fd, &message, MSG_DONTWAIT | MSG_NOSIGNAL) < 0 && errno == EPIPE)
-        STORE(ring->mirroring, 0);
-    ADD(ring->mirror_users, -1u);
+    ADD(ring->feed_users, 1);
+    /* Check again: only now does ck_packet_ring_set_feed() wait for this thread. */
+    if (LOAD(ring->forwarding) && sendmsg(ring->feed_fd, &message, MSG_DONTWAIT | MSG_NOSIGNAL) < 0 && errno == EPIPE)
+        STORE(ring->forwarding, 0);
+    ADD(ring->feed_users, -1u);
 }
 
-void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, uint64_t epoch, const void *data,
-                                 uint32_t bytes)
+void ck_packet_ring_forward_input(struct ck_packet_ring *ring, uint16_t interface, uint64_t epoch, const void *data,
+                                  uint32_t bytes)
 {
-    if (!LOAD(ring->mirroring))
+    if (!LOAD(ring->forwarding))
         return;
     if (!epoch)
         epoch = LOAD(ring->state->open_epoch);
-    mirror(ring, (struct ck_mirror_record){ CK_MIRROR_INPUT, interface, bytes, epoch, 0 }, data);
+    forward(ring, (struct ck_feed_record){ CK_FEED_INPUT, interface, bytes, epoch, 0 }, data);
 }
 
 /* ---- the writer ---- */
@@ -288,9 +288,9 @@ bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t so
         __atomic_store_n(&state->numbered_ns, frame->put_ns, __ATOMIC_RELAXED);
         __atomic_store_n(&state->numbered, pack(epoch, ring->written.number), __ATOMIC_RELEASE);
         /* Last, so that an output ack finds it. Only this thread overwrites it, even if it is already popped. */
-        if (LOAD(ring->mirroring))
-            mirror(ring, (struct ck_mirror_record){ CK_MIRROR_OUTPUT, interface, bytes, epoch, ring->written.number },
-                   frame->data);
+        if (LOAD(ring->forwarding))
+            forward(ring, (struct ck_feed_record){ CK_FEED_OUTPUT, interface, bytes, epoch, ring->written.number },
+                    frame->data);
     }
     if (epoch <= LOAD(state->released)) {
         if (LOAD(ring->asleep))

@@ -10,7 +10,7 @@
  * The ring is bounded in bytes. A frame that does not fit is dropped and counted, never released early.
  *
  * For COLO, the buffered frames of each epoch are numbered from 1, and a prefix of them can be released before the
- * epoch is. A mirror socket receives a copy of each numbered frame (net/packet_mirror.py).
+ * epoch is. A feed socket receives a copy of each numbered frame (net/packet_feed.py).
  */
 #ifndef CHECKPOINTD_PACKET_RING_H
 #define CHECKPOINTD_PACKET_RING_H
@@ -81,7 +81,7 @@ void ck_packet_ring_wake(struct ck_packet_ring *ring);
 /* Writer: return a buffer of `most` bytes for the next frame. Never fails. */
 void *ck_packet_ring_reserve(struct ck_packet_ring *ring);
 /* Writer: commit the frame in that buffer. False: it exceeds the limit, and was dropped and counted, without a number.
- * `interface` is for the frame's mirror record. */
+ * `interface` is for the frame's feed record. */
 bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t source, uint16_t interface);
 
 /* Reader: return the oldest frame if it is released, else NULL. It stays in the ring until ck_packet_ring_pop(). */
@@ -91,13 +91,13 @@ void ck_packet_ring_pop(struct ck_packet_ring *ring, bool sent);
 /* Reader: sleep until a frame is released, or until ck_packet_ring_wake(). */
 void ck_packet_ring_wait(struct ck_packet_ring *ring);
 
-/* ---- the packet mirror ---- */
+/* ---- the packet feed ---- */
 
-#define CK_MIRROR_INPUT 1
-#define CK_MIRROR_OUTPUT 2
+#define CK_FEED_INPUT 1
+#define CK_FEED_OUTPUT 2
 
-/* Precedes the frame in each message on the mirror socket. See MirrorRecord in net/packet_mirror.py. */
-struct ck_mirror_record {
+/* Precedes the frame in each message on the feed socket. See FeedRecord in net/packet_feed.py. */
+struct ck_feed_record {
     uint16_t kind;
     uint16_t interface;
     uint32_t bytes;
@@ -105,14 +105,14 @@ struct ck_mirror_record {
     uint64_t number;
 };
 
-/* Close the mirror socket, if any, and take ownership of the SOCK_SEQPACKET socket `fd`; -1: none. A record that the
- * socket cannot take immediately is lost. Mirroring also stops once the peer is closed.
+/* Close the feed socket, if any, and take ownership of the SOCK_SEQPACKET socket `fd`; -1: none. A record that the
+ * socket cannot take immediately is lost. Forwarding also stops once the peer is closed.
  *
  * Any thread may call this while frames are written, but only one at a time. */
-void ck_packet_ring_set_mirror(struct ck_packet_ring *ring, int fd);
-/* Mirror a frame that the guest receives. `epoch` was open when it arrived; 0: it arrives now. Does nothing without a
- * mirror. Any thread may call this. Never blocks. */
-void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, uint64_t epoch, const void *data,
-                                 uint32_t bytes);
+void ck_packet_ring_set_feed(struct ck_packet_ring *ring, int fd);
+/* Forward a frame that the guest receives. `epoch` was open when it arrived; 0: it arrives now. Does nothing without a
+ * feed. Any thread may call this. Never blocks. */
+void ck_packet_ring_forward_input(struct ck_packet_ring *ring, uint16_t interface, uint64_t epoch, const void *data,
+                                  uint32_t bytes);
 
 #endif

@@ -17,8 +17,8 @@ from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.primary.machine.scheduler import Scheduler
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError
+from checkpointd.wire.feed_client import FeedLink
 from checkpointd.wire.frames import OutputAck
-from checkpointd.wire.mirror_client import MirrorLink
 from tests.support.harness.processes import until
 from tests.support.rigs.pair import MS, Engine, Pair, pair_in
 
@@ -61,7 +61,7 @@ def await_reason(engine: Engine, code: str) -> None:
 def test_acked_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> None:
     client, engine = start(pair)
     await_colo(engine)
-    # The first VM may have started from a checkpoint that precedes the packet mirror. It then needs another one.
+    # The first VM may have started from a checkpoint that precedes the packet feed. It then needs another one.
     until(lambda: client.set("key", "first") and colo(engine).released_by_comparison, "the first output ack")
     await_colo(engine)
     before = colo(engine).released_by_comparison
@@ -74,12 +74,12 @@ def test_acked_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> None
     until(lambda: colo(engine).divergences, "its count")
 
 
-@pytest.mark.parametrize("timed_by", ["mirror", "counters"])
+@pytest.mark.parametrize("timed_by", ["feed", "counters"])
 def test_output_without_output_ack_gets_a_checkpoint(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, timed_by: str
 ) -> None:
-    monkeypatch.setattr(MirrorLink, "queue", lambda *_: None)
-    if timed_by == "mirror":
+    monkeypatch.setattr(FeedLink, "queue", lambda *_: None)
+    if timed_by == "feed":
         monkeypatch.setattr("checkpointd.primary.stats.OutputDelay.waited", lambda *_: 0)
     else:  # as if the output buffer had dropped the record
         monkeypatch.setattr(WaitingFrames, "buffered", lambda *_: None)
@@ -100,7 +100,7 @@ def test_output_ack_for_another_output_epoch_releases_nothing_and_falls_back(
     client, engine = start(pair)
     await_colo(engine)
     until(lambda: client.set("key", "value") and colo(engine).fallbacks, "the fallback")
-    await_reason(engine, "colo-mirror-failed")
+    await_reason(engine, "colo-feed-failed")
     assert not released
     engine.acked_beyond(2)
 
@@ -116,22 +116,22 @@ def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(pair: Pair) 
     until(lambda: engine.service.status().early_epochs["window-full"] > before, "the trigger")
 
 
-def test_bug_in_mirror_thread_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bug_in_feed_thread_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     client, engine = start(pair)
     await_colo(engine)
-    monkeypatch.setattr(MirrorLink, "flush", lambda *_: 1 // 0)
+    monkeypatch.setattr(FeedLink, "flush", lambda *_: 1 // 0)
     client.set("key", "value")  # the thread runs only for a packet or a checkpoint, and an idle guest causes neither
-    await_reason(engine, "colo-mirror-failed")
+    await_reason(engine, "colo-feed-failed")
     engine.acked_beyond(2)
 
 
-def test_mirror_that_cannot_be_opened_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feed_that_cannot_be_opened_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: object) -> None:
         raise HypervisorError("No descriptor is left.")
 
-    monkeypatch.setattr(EmbeddedOutput, "open_mirror", fail)
+    monkeypatch.setattr(EmbeddedOutput, "open_feed", fail)
     _, engine = start(pair)
-    await_reason(engine, "colo-mirror-failed")
+    await_reason(engine, "colo-feed-failed")
     engine.acked_beyond(2)
 
 

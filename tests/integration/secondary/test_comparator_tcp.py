@@ -1,6 +1,6 @@
 """The comparator between three Linux network stacks: a client, and two echo servers with the same connection state.
 
-    client ── tap ── this process: output buffer, packet mirror, comparator ──┬── tap ── primary
+    client ── tap ── this process: output buffer, packet feed, comparator ──┬── tap ── primary
                                                                               └── tap ── secondary
 
 TCP_REPAIR creates the connection, and copies it to the secondary at each checkpoint. The kernel's timers make the
@@ -23,7 +23,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.devices.net import tc
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import ACK, Segment, parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.colo.tcp_stream import TcpStream, Verdict
@@ -190,7 +190,7 @@ class Colo:
         self.comparator = Comparator(parse_ethernet)
         self.to_client = Link(self.rng, faults, lambda frame: self.stacks[0].send(0, frame))
         self.to_primary = Link(self.rng, faults, lambda frame: self.stacks[1].send(0, frame))
-        self.mirror = Link(self.rng, faults, lambda frame: self._record(RecordKind.INPUT, 0, frame))
+        self.feed = Link(self.rng, faults, lambda frame: self._record(RecordKind.INPUT, 0, frame))
         self.capture = Link(self.rng, faults / 4, lambda frame: self.comparator.vm_output(0, frame))
         self.epoch, self.released = 1, 0
         self.buffer: list[bytes] = []  # the frames of the open output epoch
@@ -203,7 +203,7 @@ class Colo:
             endpoint.destroy()
 
     def _record(self, kind: RecordKind, number: int, frame: bytes = b"") -> None:
-        self.comparator.record(MirrorRecord(kind, 0, self.epoch, number, frame))
+        self.comparator.record(FeedRecord(kind, 0, self.epoch, number, frame))
 
     def _buffer_output(self) -> None:
         for frame in self.stacks[1].frames():
@@ -229,7 +229,7 @@ class Colo:
             if self.promoted:
                 self.stacks[2].send(0, frame)
             else:
-                self.mirror.send(frame)
+                self.feed.send(frame)
                 self.to_primary.send(frame)
         if not self.promoted and (not self.faults or self.rng.random() < 0.7):  # the secondary VM lags
             self.comparator.deliver(self.stacks[2].send)
@@ -271,7 +271,7 @@ class Colo:
             taps = [stack.tap for stack in self.stacks if not (self.promoted and stack is self.stacks[1])]
             if select.select(taps, [], [], 0)[0]:
                 continue
-            for link in (self.to_client, self.to_primary, self.mirror, self.capture):
+            for link in (self.to_client, self.to_primary, self.feed, self.capture):
                 link.flush()
             idle = not select.select(taps, [], [], 0.02)[0]
             waiting = self.released < len(self.buffer) and not self.promoted
@@ -356,7 +356,7 @@ def test_ack_of_input_that_secondary_vm_missed_is_not_released(
 
     if planted:
         monkeypatch.setattr(TcpStream, "compare", ignore_ack)
-    colo.mirror.faults, colo.primary.written = 1, 110  # the primary VM acknowledges the request without a reply
+    colo.feed.faults, colo.primary.written = 1, 110  # the primary VM acknowledges the request without a reply
     colo.request(100)
 
     def acknowledged() -> bool:
@@ -384,11 +384,11 @@ def test_secondary_vm_resolves_next_hop_and_udp_gso_matches(cleanup: ExitStack, 
         primary.ip(f"neighbour add {gateway} lladdr 00:00:5e:00:01:01 dev eth0")
     requests, first, second = (cleanup.enter_context(stack.udp()) for stack in (client, primary, secondary))
     comparator = Comparator(parse_ethernet)
-    comparator.record(MirrorRecord(RecordKind.CHECKPOINT, 0, 1, 1))
+    comparator.record(FeedRecord(RecordKind.CHECKPOINT, 0, 1, 1))
     comparator.start(1)
     requests.send(b"request")
     for frame in client.frames():
-        comparator.record(MirrorRecord(RecordKind.INPUT, 0, 2, 0, frame))
+        comparator.record(FeedRecord(RecordKind.INPUT, 0, 2, 0, frame))
     comparator.deliver(secondary.send)
     assert second.recv(100) == b"request"
     first.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 500)
@@ -398,7 +398,7 @@ def test_secondary_vm_resolves_next_hop_and_udp_gso_matches(cleanup: ExitStack, 
     replies = [frame for frame in primary.frames() if len(frame) > 160]  # not multicast listener reports
     assert replies
     for number, frame in enumerate(replies, 1):
-        comparator.record(MirrorRecord(RecordKind.OUTPUT, 0, 2, number, frame))
+        comparator.record(FeedRecord(RecordKind.OUTPUT, 0, 2, number, frame))
     while comparator.matched < len(replies):
         assert select.select([secondary.tap], [], [], 30)[0], "the secondary VM did not accept the answer"
         for frame in secondary.frames():

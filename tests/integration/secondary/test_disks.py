@@ -147,7 +147,7 @@ def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab)
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
-def test_epoch_behind_a_spilled_one_is_acked_before_that_is_on_the_volume(lab: SecondaryLab) -> None:
+def test_epoch_behind_a_spooled_one_is_acked_before_that_is_on_the_volume(lab: SecondaryLab) -> None:
     lab.restart_secondary(disk_journal=MIB)
     engine = protected(lab)
 

@@ -14,7 +14,7 @@ import pytest
 
 from checkpointd.admin import daemons, ownership_commands
 from checkpointd.devices.block.overlay import DiskOverlay
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import Datagram, Packet
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.fencing.base import FenceResult
@@ -132,7 +132,7 @@ class Pair:
         self.engine = lab.engine(info=GUEST, static=STATIC)
         keys = lab.primary_keys
         endpoint = Endpoint("127.0.0.1", keys.trusted()["beta"], *lab.secondary.ports)
-        self.mirror = BlockingLink(lab.context, endpoint, keys.own())
+        self.feed = BlockingLink(lab.context, endpoint, keys.own())
         self.epoch = self.frames = 0
         self.engine.wait(m.HelloAck)
         self.checkpoint(zeroed(0, 0, SIZE))
@@ -146,21 +146,21 @@ class Pair:
         until(lambda: self.secondary.domain()["committed_epoch"] == self.epoch, "the commit")
 
     def send(self, payload: bytes) -> None:
-        header = Header(Kind.MIRROR, self.engine.session, self.engine.term, length=len(payload))
-        assert self.mirror.send(header, payload, timeout_s=LIMIT_S)
+        header = Header(Kind.FEED, self.engine.session, self.engine.term, length=len(payload))
+        assert self.feed.send(header, payload, timeout_s=LIMIT_S)
 
     def exchange(self, request: bytes, response: bytes) -> None:
         self.frames += 1
         records = [
-            MirrorRecord(RecordKind.CHECKPOINT, 0, self.epoch, self.epoch),
-            MirrorRecord(RecordKind.INPUT, 0, self.epoch + 1, 0, request),
-            MirrorRecord(RecordKind.OUTPUT, 0, self.epoch + 1, self.frames, response),
+            FeedRecord(RecordKind.CHECKPOINT, 0, self.epoch, self.epoch),
+            FeedRecord(RecordKind.INPUT, 0, self.epoch + 1, 0, request),
+            FeedRecord(RecordKind.OUTPUT, 0, self.epoch + 1, self.frames, response),
         ]
         self.send(b"".join(record.encode() for record in records))
 
     def ack_output(self) -> None:
         self.exchange(b"confirmed", b"confirmed")
-        frame = self.mirror.receive(LIMIT_S)
+        frame = self.feed.receive(LIMIT_S)
         assert frame is not None
         assert OutputAck.unpack(*frame) == OutputAck(self.epoch, self.epoch + 1, self.frames)
 
@@ -218,7 +218,7 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtur
         lab.restart_secondary(**{"engine_restart_timeout": 10**15, **getattr(request, "param", {})})
         pair = Pair(lab, vms)
         yield pair
-        pair.mirror.close()
+        pair.feed.close()
     assert [vm.calls.count("close") for vm in vms] == [1] * len(vms)
 
 
@@ -229,7 +229,7 @@ def fail() -> None:
 @pytest.mark.representative
 def test_output_of_only_secondary_vm_is_reported_as_divergence(pair: Pair) -> None:
     pair.ack_output()
-    pair.send(MirrorRecord(RecordKind.INPUT, 0, pair.epoch + 1, 0, b"unanswered").encode())
+    pair.send(FeedRecord(RecordKind.INPUT, 0, pair.epoch + 1, 0, b"unanswered").encode())
     pair.wait_report(state=State.DIVERGED, divergence="secondary-only")
 
 
@@ -422,7 +422,7 @@ def test_full_state_directory_permits_no_output_ack_and_keeps_copy_to_promote(
     monkeypatch.setattr(files, "RESERVE", 1 << 62)
     pair.exchange(b"confirmed", b"confirmed")
     pair.wait_report(state=State.FAILED, lost=False)
-    assert pair.mirror.receive(0) is None
+    assert pair.feed.receive(0) is None
     assert "No space left" in pair.secondary.domain()["secondary_vm"]["problem"]["message"]
     assert (pair.fail_over()["promoted_copy"], pair.disk) == ("secondary-vm", b"confirmed")
 

@@ -198,8 +198,8 @@ def test_hung_volume_delays_no_epoch_that_fits_the_journal(guest: Guest) -> None
         assert guest.commit(writes=guest.write()) == WITH_WRITES
 
 
-def test_hung_spill_file_delays_no_heartbeat_or_neighbour(guest: Guest) -> None:
-    with hanging(DiskStore, "spill") as entered, patch.object(guest.worker.disks._memory, "resize", return_value=False):
+def test_hung_spool_file_delays_no_heartbeat_or_neighbour(guest: Guest) -> None:
+    with hanging(DiskStore, "spool") as entered, patch.object(guest.worker.disks._memory, "resize", return_value=False):
         guest.send(writes=guest.write())
         assert entered.wait(LIMIT_S)
         guest.lab.engine(17, info=OTHER).protect()

@@ -63,7 +63,7 @@ RANDOM_KILL_WITHIN = 0.4  # s after the first output ack, which covers a diverge
 # Hit once by each checkpoint or rollback.
 CHECKPOINT_POINTS = {
     PRIMARY: (
-        *("primary.diverged", "primary.before-pause", "primary.after-pause", "primary.before-mirror-checkpoint"),
+        *("primary.diverged", "primary.before-pause", "primary.after-pause", "primary.before-feed-checkpoint"),
         *("send.frame", "send.end", "send.done", "primary.before-release", "primary.after-release"),
     ),
     SECONDARY: (
@@ -73,7 +73,7 @@ CHECKPOINT_POINTS = {
 }
 # Hit by each request, or by each `save`.
 FRAME_POINTS = {
-    PRIMARY: ("primary.before-mirror", "primary.before-early-release", "primary.after-early-release"),
+    PRIMARY: ("primary.before-feed", "primary.before-early-release", "primary.after-early-release"),
     SECONDARY: ("secondary.before-output-ack", "secondary.after-output-ack"),
     HOST: REQUEST_POINTS,
     VM: ("secondary-vm.step", "secondary-vm.disk-written"),

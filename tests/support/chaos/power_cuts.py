@@ -39,15 +39,15 @@ DISKS = {"xvda": 16 * SECTOR, "xvdb": 8 * SECTOR}
 JOURNAL = "journal"
 UNDO = "undo"
 OVERLAY = "overlay"
-SPILL = "spill"
+SPOOL = "spool"
 # Most epochs fit a journal area, and most resyncs fit the undo log, but not all.
-SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, SPILL: 6 * BLOCK, **DISKS}
+SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, SPOOL: 6 * BLOCK, **DISKS}
 # The model's regions, for resume points, are sectors: (disk, offset).
 REGIONS = [(disk, at) for disk, size in DISKS.items() for at in range(0, size, SECTOR)]
 RUNS = 10  # per scenario
 KILLS = 0.5  # share of runs that end with a kill instead of a power cut
 MERGES = 0.25  # share of runs with consistent disks that end with the merge of a disk overlay
-SPILLS = 0.25  # share of parts that are spilled although they may fit the journal
+SPOOLS = 0.25  # share of parts that are spooled although they may fit the journal
 ERRORS = (errno.EIO, errno.ENOSPC)
 
 Contents: TypeAlias = dict[str, bytearray]
@@ -158,7 +158,7 @@ class LoggedFile:
         self.read, self.close = file.read, file.close
         self._file, self._log = file, log
         # What the next sync covers: the last write, or the writes of an earlier process.
-        self._kind = {JOURNAL: "left", UNDO: "undo", OVERLAY: OVERLAY, SPILL: SPILL}.get(name, "volume")
+        self._kind = {JOURNAL: "left", UNDO: "undo", OVERLAY: OVERLAY, SPOOL: SPOOL}.get(name, "volume")
         self.limit = file.size  # of the undo log
 
     def clear(self) -> None:
@@ -170,7 +170,7 @@ class LoggedFile:
         self.write(offset, bytes(length))
 
     def write(self, offset: int, data: BytesLike) -> None:
-        if self.name == SPILL and offset + len(data) > self.size:
+        if self.name == SPOOL and offset + len(data) > self.size:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         if self.name == JOURNAL:
             self._kind = "mark" if offset < AREAS else "batch"
@@ -324,7 +324,7 @@ class PowerCutScenario:
             self.was[EpochId(0, 0)] = self._contents(self.volumes)
             guarantee = guarantee._replace(least=EpochId(0, 0))
         self.store = DiskStore(
-            files[JOURNAL], self.volumes, files[UNDO], spill_file=files[SPILL], untouched=untouched, booted=True
+            files[JOURNAL], self.volumes, files[UNDO], spool_file=files[SPOOL], untouched=untouched, booted=True
         )
         self._check(guarantee, untouched=untouched)
         self._changed = self.store.synced  # the last epoch of this run that has writes
@@ -435,12 +435,12 @@ class PowerCutScenario:
                 if self.store.commit_needs_journal:
                     self._changed = self.epoch
                 self.store.commit(self.epoch)
-            elif self.rng.random() < SPILLS:  # this frees earlier records of the spill file, and keeps later ones
+            elif self.rng.random() < SPOOLS:  # this frees earlier records of the spool file, and keeps later ones
                 self._sync()
 
     def _admit(self, writes: WriteSet) -> None:
-        if self.rng.random() < SPILLS:
-            self.store.spill(writes)
+        if self.rng.random() < SPOOLS:
+            self.store.spool(writes)
         else:
             self.store.admit(writes)
 

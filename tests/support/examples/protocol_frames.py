@@ -11,7 +11,7 @@ import struct
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.native import DigestKey
 from checkpointd.util.check_result import refused
 from checkpointd.util.domain_info import DiskLineage, DomainInfo, EndReason, HostIdentity
@@ -42,7 +42,7 @@ _INFO = DomainInfo(
 )
 _PROBLEM = Problem("stale", "The peer has newer disks.", "Start the guest on the peer.")
 _POINT = ResumePoint(7, (Span(3, 9), Span(4, 0)))
-_RECORD = MirrorRecord(RecordKind.OUTPUT, 0, 9, 4, b"frame").encode()
+_RECORD = FeedRecord(RecordKind.OUTPUT, 0, 9, 4, b"frame").encode()
 _DISKS = m.SyncedDisks(_ID, 0, {0: Baseline((SyncPoints(_ID, 3, 9),), b"\0\1\0\0")}, _POINT)
 
 CONTROL: list[m.Message] = [
@@ -142,7 +142,7 @@ def frames(version: int) -> dict[str, list[str]]:
     }
     bulk = [(seal(header, payload, key), payload) for header, payload in bulk]
     bulk += [
-        (Header(Kind.MIRROR, SESSION, TERM, sequence=3, flags=1, length=len(_RECORD)), _RECORD),
+        (Header(Kind.FEED, SESSION, TERM, sequence=3, flags=1, length=len(_RECORD)), _RECORD),
         OutputAck(12, 9, 4).frame(SESSION, TERM),
     ]
     for header, payload in bulk:

@@ -73,14 +73,14 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.yield_policy.CONFIRMATION_NS": ON_REQUEST_NS // 4,  # below the peer timeout
     "checkpointd.secondary.colo.machine.SWITCHOVER_DELAY_NS": _DAY_NS,
     "checkpointd.secondary.colo.time_shares.OVERUSE_NS": _DAY_NS,
-    "checkpointd.secondary.disk.backlog.LIMIT": _DAY_NS // 10**9,
+    "checkpointd.secondary.disk.apply_lag.LIMIT": _DAY_NS // 10**9,
     "checkpointd.secondary.disk.quiesce.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of `disk quiesce`
     "checkpointd.secondary.replica.retention.RETENTION_NS": _DAY_NS,
     "checkpointd.secondary.machine.machine.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS": _DAY_NS,
     "checkpointd.ha.standby.old_guest.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.service.STUCK_NS": _DAY_NS,
-    "checkpointd.wire.mirror_client.WINDOW_TIMEOUT_NS": ON_REQUEST_NS,
+    "checkpointd.wire.feed_client.WINDOW_TIMEOUT_NS": ON_REQUEST_NS,
     "checkpointd.wire.session.REPLY_TIMEOUT_NS": _DAY_NS,
 }
 

@@ -102,7 +102,7 @@ def ensure(
 def _build(directory: Path, public_key: Path, packages: str, size: int) -> Path:
     root, made = directory / "root", directory / "made"
     without = [f"--dpkgopt=path-exclude={pattern}" for pattern in LEFT_OUT]
-    source = f"deb {image.mirror()} {SUITE} main"
+    source = f"deb {image.archive()} {SUITE} main"
     run("mmdebstrap", "--mode=root", "--variant=minbase", f"--include={packages}", *without, SUITE, root, source)
     run("cp", "-r", "--no-target-directory", FILES / "root", root)
     run("install", "-D", "--mode=600", public_key, root / "root/.ssh/authorized_keys")

@@ -66,7 +66,7 @@ QUICK_INSTALLATION = (
     '--essential-hook=echo MODULES=list >"$1/etc/initramfs-tools/conf.d/lab"',
 )
 VENV = "/opt/checkpointd"  # dom0's Python side: Debian's packages, and checkpointd by pip
-_MIRROR = re.compile(r"(?:^URIs:|^deb(?:\s+\[[^]]*\])?)\s+(\S+?/debian)/?(?:\s|$)", re.MULTILINE)
+_ARCHIVE = re.compile(r"(?:^URIs:|^deb(?:\s+\[[^]]*\])?)\s+(\S+?/debian)/?(?:\s|$)", re.MULTILINE)
 
 
 def ensure(place: Place, suite: Suite, log: Callable[[str], None]) -> Path:
@@ -93,12 +93,12 @@ def _packages(suite: Suite) -> list[str]:
     return f"{SYSTEM.format(xen=suite.xen)} {documented} {FOR_TOUR} {FOR_TESTS}".split()
 
 
-def mirror() -> str:
-    """The Debian mirror that this machine uses."""
+def archive() -> str:
+    """The Debian archive that this machine uses."""
     for path in sorted(Path("/etc/apt").glob("sources.list*/*.sources")) + sorted(Path("/etc/apt").rglob("*.list")):
-        if found := _MIRROR.search(path.read_text()):
+        if found := _ARCHIVE.search(path.read_text()):
             return found[1]
-    raise LabError("no Debian mirror in /etc/apt/sources.list*: add one, such as deb http://.../debian SUITE main")
+    raise LabError("no Debian archive in /etc/apt/sources.list*: add one, such as deb http://.../debian SUITE main")
 
 
 def ensure_identity(place: Place) -> None:
@@ -119,7 +119,7 @@ def _build(place: Place, suite: Suite, path: Path, log: Callable[[str], None]) -
     log(f"{suite.name}: installing Debian with Xen {suite.xen}")
     root = path / "root"
     packages = ",".join(_packages(suite))
-    (path / "sources.list").write_text(f"deb {mirror()} {suite.name} main\n")
+    (path / "sources.list").write_text(f"deb {archive()} {suite.name} main\n")
     run(
         *("unshare", "--mount", "mmdebstrap"),  # if it is interrupted, it leaves its mounts behind
         "--mode=root",

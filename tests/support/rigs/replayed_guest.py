@@ -71,7 +71,7 @@ def _reset_host() -> None:
     Path(STORE).write_bytes(bytes(STORED_TO * MIB))
 
 
-class _SpoolingEngine(Engine):
+class _RecordingEngine(Engine):
     """Writes each capture to files, as the frames of parts."""
 
     def __init__(self, domid: int, folder: Path) -> None:
@@ -79,7 +79,7 @@ class _SpoolingEngine(Engine):
         self.parts: list[Path] = []
         self._folder = folder
 
-    def spool(self, kind: Kind, payloads: Sequence[bytes | memoryview]) -> None:
+    def record(self, kind: Kind, payloads: Sequence[bytes | memoryview]) -> None:
         for at in range(0, len(payloads), PART_FRAMES):
             self.parts.append(self._folder / f"part-{len(self.parts)}")
             self.parts[-1].write_bytes(pickle.dumps([(kind, bytes(each)) for each in payloads[at : at + PART_FRAMES]]))
@@ -88,8 +88,8 @@ class _SpoolingEngine(Engine):
         if outcome.status == 0:
             for kind, pfns in ((Kind.UNPOPULATED, self.arena.gone_pfns), (Kind.ZERO, self.arena.zero_pfns)):
                 words = bytes(pfns)
-                self.spool(kind, [words[at : at + CHUNK] for at in range(0, len(words), CHUNK)])
-            self.spool(Kind.PAGES, self.arena.records)
+                self.record(kind, [words[at : at + CHUNK] for at in range(0, len(words), CHUNK)])
+            self.record(Kind.PAGES, self.arena.records)
         self.carried.clear()
         return outcome
 
@@ -115,7 +115,7 @@ class Recording:
             prepare(domid)
             run("xl", "pause", guest.name)  # to leave the processor to the pre-copy
             info = XenHypervisor(RUN_DIR, UnsafeOptions(disk=False, output=False, untested=False)).find(domid=domid)
-            with closing(_SpoolingEngine(domid, folder)) as engine:
+            with closing(_RecordingEngine(domid, folder)) as engine:
                 while engine.precopy().remaining > engine.arena.capacity // 2:
                     pass
                 run("xl", "unpause", guest.name)
@@ -126,7 +126,7 @@ class Recording:
             run("xl", "destroy", guest.name)
         if guest.store:
             disk = Path(STORE).read_bytes()
-            engine.spool(Kind.WRITES, [written(0, at, disk[at : at + CHUNK]) for at in range(0, len(disk), CHUNK)])
+            engine.record(Kind.WRITES, [written(0, at, disk[at : at + CHUNK]) for at in range(0, len(disk), CHUNK)])
         return cls(replace(info, host=HostIdentity("another-host", 0, 0)), static_records, context, engine.parts)
 
 

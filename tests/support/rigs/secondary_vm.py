@@ -1,4 +1,4 @@
-"""An embedded guest and its secondary VM, without the daemons. The test takes the checkpoints and relays the mirror."""
+"""An embedded guest and its secondary VM, without the daemons. The test takes the checkpoints and relays the feed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
+from checkpointd.devices.net.packet_feed import MAX_RECORD, FeedRecord, RecordKind, decode_records
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES
@@ -63,7 +63,7 @@ class BothVms(Closing):
         self.info = info
         with ExitStack() as stack:
             self.domain = stack.enter_context(closing(self._primary.hypervisor.attach(info.domid)))
-            self._mirror = stack.enter_context(self.domain.output.open_mirror())
+            self._feed = stack.enter_context(self.domain.output.open_feed())
             self.client = stack.enter_context(closing(UdpTransport(str(info.config["address"]))))
             hypervisor = self._secondary.hypervisor
             self.restorer = hypervisor.restorer(FailoverLog(hypervisor.records(state_dir)))
@@ -81,18 +81,18 @@ class BothVms(Closing):
         return self.vm._process.pid
 
     def checkpoint(self) -> None:
-        """Commit the primary VM's state, and skip the mirror's records up to it."""
+        """Commit the primary VM's state, and skip the feed's records up to it."""
         self.replica.commit(capture(self.domain, resume=False))
         table = Table(self.domain)
         table.close_output()
-        while select.select([self._mirror], [], [], 0)[0]:
-            self._mirror.recv(MAX_RECORD)
+        while select.select([self._feed], [], [], 0)[0]:
+            self._feed.recv(MAX_RECORD)
         assert table.resume() == 0
 
-    def record(self) -> MirrorRecord:
-        """Wait for the next record of the packet mirror."""
-        assert select.select([self._mirror], [], [], PATIENCE)[0], "no record"
-        (record,) = decode_records(self._mirror.recv(MAX_RECORD))
+    def record(self) -> FeedRecord:
+        """Wait for the next record of the packet feed."""
+        assert select.select([self._feed], [], [], PATIENCE)[0], "no record"
+        (record,) = decode_records(self._feed.recv(MAX_RECORD))
         return record
 
     def request(self, text: str, *, relay: bool = True) -> bytes:

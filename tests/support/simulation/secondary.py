@@ -21,7 +21,7 @@ from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.secondary.colo.machine import ReplicaChanged, VmRequested
-from checkpointd.secondary.disk.backlog import SLOW_FLUSH
+from checkpointd.secondary.disk.apply_lag import SLOW_FLUSH
 from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
@@ -107,10 +107,10 @@ class Secondary(Process):
         )
 
     def _not_ready(self) -> Problem | None:
-        return self.machine.not_ready(None, lambda: self._agent_problem() or self._backlog_problem)
+        return self.machine.not_ready(None, lambda: self._agent_problem() or self._apply_lag_problem)
 
     @property
-    def _backlog_problem(self) -> Problem | None:
+    def _apply_lag_problem(self) -> Problem | None:
         return SLOW_FLUSH if self.host.is_slow else None
 
     def _agent_problem(self) -> Problem | None:
@@ -201,7 +201,7 @@ class Secondary(Process):
             case m.SwitchoverRequest():
                 if not self._vm.machine.delays_switchover(self.loop.now, preparing=self._vm.domain_wait > 0):
                     self.handle(ev.FitnessChanged(self.host.standby_fitness, self._heartbeat.fitness))
-                    self.handle(ev.SwitchoverRequested(self._agent_problem(), self._backlog_problem))
+                    self.handle(ev.SwitchoverRequested(self._agent_problem(), self._apply_lag_problem))
 
     def _is_missing(self, epoch: int) -> bool:
         return self.machine.accepts_epochs and epoch > self.machine.session.acked and epoch not in self._received

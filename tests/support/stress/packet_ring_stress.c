@@ -1,6 +1,6 @@
 /*
  * Stresses the packet ring with three threads, for a sanitizer: a guest that sends, an engine that closes and releases
- * epochs, and the network. The engine also replaces the mirror, and releases the frames that it finds there. Exits with
+ * epochs, and the network. The engine also replaces the feed, and releases the frames that it finds there. Exits with
  * 0 if each frame is transmitted in order, intact, and only after its release.
  */
 #include <pthread.h>
@@ -49,30 +49,30 @@ static void *guest(void *argument)
     return argument;
 }
 
-/* Release the frames up to the mirror's newest record. Every tenth call replaces the mirror. Returns its socket. */
-static int ack_output(int mirror, uint64_t call)
+/* Release the frames up to the feed's newest record. Every tenth call replaces the feed. Returns its socket. */
+static int ack_output(int feed, uint64_t call)
 {
-    struct { struct ck_mirror_record record; struct sent sent; } message;
+    struct { struct ck_feed_record record; struct sent sent; } message;
     int ends[2];
 
-    while (recv(mirror, &message, sizeof message, MSG_DONTWAIT) == sizeof message) {
+    while (recv(feed, &message, sizeof message, MSG_DONTWAIT) == sizeof message) {
         STORE(matched, message.sent.number + 1);
         ck_packet_ring_release_frames(&state, message.record.epoch, message.record.number);
         ck_packet_ring_wake(ring);
     }
     if (call % 10 || socketpair(AF_UNIX, SOCK_SEQPACKET, 0, ends) != 0)
-        return mirror;
-    close(mirror);
-    ck_packet_ring_set_mirror(ring, ends[1]);
+        return feed;
+    close(feed);
+    ck_packet_ring_set_feed(ring, ends[1]);
     return ends[0];
 }
 
 static void *engine(void *argument)
 {
-    int mirror = -1;
+    int feed = -1;
 
     for (uint64_t i = 0; !LOAD(ended); i++) {
-        mirror = ack_output(mirror, i);
+        feed = ack_output(feed, i);
         uint64_t closed = ck_packet_ring_close_epoch(&state);
 
         STORE(open_epoch, closed + 1);

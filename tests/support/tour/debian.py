@@ -70,7 +70,7 @@ def query_offline(root: Path, data: str, sql: str) -> str:
 
 
 def _install(root: Path, public_key: Path) -> None:
-    source = f"deb {image.mirror()} {SUITE} main"
+    source = f"deb {image.archive()} {SUITE} main"
     options = ("--mode=root", "--variant=minbase", f"--include={PACKAGES}", *image.QUICK_INSTALLATION)
     run("mmdebstrap", *options, SUITE, root, source)
     run("chroot", "--userspec=postgres:postgres", root, Path(POSTGRES).with_name("pg_resetwal"), "--wal-seg=1", DATA)

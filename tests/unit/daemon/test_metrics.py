@@ -153,7 +153,7 @@ def test_too_large_epoch_is_counted_separately(primary: PrimaryMetrics) -> None:
     assert found["checkpointd_epoch_pause_seconds_count"] == 1
 
 
-def test_mirrored_counter_survives_a_reset(primary: PrimaryMetrics) -> None:
+def test_external_counter_survives_a_reset(primary: PrimaryMetrics) -> None:
     name = 'checkpointd_mappings_total{event="hits"}'
     for hits, total in ((5, 5), (9, 9), (2, 11)):  # the third total is after a reset
         primary.mappings(

@@ -16,13 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from checkpointd.devices.net.packet_mirror import (
-    MAX_RECORD,
-    MirrorRecord,
-    RecordKind,
-    decode_records,
-    mirror_socket_pair,
-)
+from checkpointd.devices.net.packet_feed import MAX_RECORD, FeedRecord, RecordKind, decode_records, feed_socket_pair
 from checkpointd.native.library import ffi, lib
 from tests.support import ROOT
 
@@ -63,9 +57,9 @@ class Ring:
     def all(self) -> list[bytes]:
         return list(iter(self.take, None))
 
-    def open_mirror(self) -> socket.socket:
-        reading, writing = mirror_socket_pair()
-        lib.ck_packet_ring_set_mirror(self.ring, writing.detach())
+    def open_feed(self) -> socket.socket:
+        reading, writing = feed_socket_pair()
+        lib.ck_packet_ring_set_feed(self.ring, writing.detach())
         return reading
 
     def waits(self) -> bool:
@@ -77,11 +71,11 @@ class Ring:
         return ready
 
 
-def records(mirror: socket.socket) -> list[MirrorRecord]:
-    """Return the queued records of a mirror."""
+def records(feed: socket.socket) -> list[FeedRecord]:
+    """Return the queued records of a feed."""
     found = []
     with suppress(BlockingIOError):
-        while message := mirror.recv(MAX_RECORD):
+        while message := feed.recv(MAX_RECORD):
             (record,) = decode_records(message)
             found.append(record)
     return found
@@ -114,7 +108,7 @@ STEPS = st.one_of(
 def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> None:
     """The list has (epoch, frame, number) for each buffered frame, with epoch 0 for those sent while unplugged."""
     ring, listed = Ring(limit), list[tuple[int, bytes, int]]()
-    mirror, mirrored = ring.open_mirror(), list[MirrorRecord]()
+    feed, forwarded = ring.open_feed(), list[FeedRecord]()
     newest = output_acked = (0, 0)  # epoch and number
     plugged, epoch, released, dropped, left = False, 1, 0, 0, 0
     for number, (step, value) in enumerate(steps):
@@ -126,7 +120,7 @@ def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> No
                 dropped += not fits
                 if fits and plugged:
                     newest = (epoch, newest[1] + 1 if newest[0] == epoch else 1)
-                    mirrored.append(MirrorRecord(RecordKind.OUTPUT, INTERFACE, *newest, frame))
+                    forwarded.append(FeedRecord(RecordKind.OUTPUT, INTERFACE, *newest, frame))
                 if fits:
                     listed.append((epoch, frame, newest[1]) if plugged else (0, frame, 0))
             case "take":
@@ -155,8 +149,8 @@ def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> No
         assert ring.state.buffered_bytes == sum(ring_bytes(len(frame)) for _, frame, _ in listed) <= limit
         assert (ring.state.dropped_frames, ring.state.released_frames) == (dropped, left)
     ffi.release(ring.ring)
-    with mirror:
-        assert records(mirror) == mirrored
+    with feed:
+        assert records(feed) == forwarded
 
 
 def test_release_frames_follows_earlier_epochs_and_spares_later_ones(make_ring: Callable[..., Ring]) -> None:
@@ -188,13 +182,13 @@ def test_release_frames_beyond_newest_frame_releases_nothing(
     assert ring.all() == [b"first"]
 
 
-def test_mirror_full_socket_loses_records_but_no_frames(make_ring: Callable[..., Ring]) -> None:
+def test_feed_full_socket_loses_records_but_no_frames(make_ring: Callable[..., Ring]) -> None:
     ring = make_ring()
     lib.ck_packet_ring_plug(ring.state)
     reading, writing = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     writing.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # the kernel's minimum; the socket itself would block
     reading.setblocking(False)
-    lib.ck_packet_ring_set_mirror(ring.ring, writing.detach())
+    lib.ck_packet_ring_set_feed(ring.ring, writing.detach())
     with reading:
         assert all(ring.put(b"frame") for _ in range(100))
         assert 0 < len(records(reading)) < 100
@@ -202,19 +196,19 @@ def test_mirror_full_socket_loses_records_but_no_frames(make_ring: Callable[...,
         assert [record.number for record in records(reading)] == [101]
 
 
-def test_mirror_replaced_or_closed_gets_no_further_records(make_ring: Callable[..., Ring]) -> None:
+def test_feed_replaced_or_closed_gets_no_further_records(make_ring: Callable[..., Ring]) -> None:
     ring = make_ring()
     lib.ck_packet_ring_close_epoch(ring.state)
-    ring.open_mirror().close()
+    ring.open_feed().close()
     ring.put(b"lost")
-    with ring.open_mirror() as first, ring.open_mirror() as second:
-        lib.ck_packet_ring_mirror_input(ring.ring, 7, 0, b"request", 7)
+    with ring.open_feed() as first, ring.open_feed() as second:
+        lib.ck_packet_ring_forward_input(ring.ring, 7, 0, b"request", 7)
         ring.put(b"response")
-        lib.ck_packet_ring_set_mirror(ring.ring, -1)
-        ring.put(b"unmirrored")
+        lib.ck_packet_ring_set_feed(ring.ring, -1)
+        ring.put(b"unforwarded")
         assert records(second) == [
-            MirrorRecord(RecordKind.INPUT, 7, 2, 0, b"request"),
-            MirrorRecord(RecordKind.OUTPUT, INTERFACE, 2, 2, b"response"),
+            FeedRecord(RecordKind.INPUT, 7, 2, 0, b"request"),
+            FeedRecord(RecordKind.OUTPUT, INTERFACE, 2, 2, b"response"),
         ]
         assert first.recv(1) == second.recv(1) == b""
 
@@ -275,14 +269,14 @@ def line(*, waits: int, columns: int) -> str:
 
 
 @pytest.mark.parametrize(("columns", "seen"), [(11, 0), (13, 0x3E7), (15, 0x3E7)])
-def test_backlog_longest_parses_softnet_stat(columns: int, seen: int, tmp_path: Path) -> None:
+def test_softnet_longest_parses_softnet_stat(columns: int, seen: int, tmp_path: Path) -> None:
     lines = [line(waits=waits, columns=columns) for waits in (0, 3, 0x3E7, 0x20)]
     path = tmp_path / "softnet_stat"
     path.write_text("".join(lines))
     with path.open() as file:
-        assert lib.ck_backlog_longest(file.fileno()) == seen
-        assert lib.ck_backlog_longest(file.fileno()) == seen  # from the start again
-    assert lib.ck_backlog_longest(-1) == 0
+        assert lib.ck_softnet_longest(file.fileno()) == seen
+        assert lib.ck_softnet_longest(file.fileno()) == seen  # from the start again
+    assert lib.ck_softnet_longest(-1) == 0
 
 
 def test_quiet_time_is_the_age_of_the_newest_frame_of_the_open_epoch() -> None:

@@ -36,7 +36,7 @@ READS_SYSTEM_CLOCK = re.compile(r"\b(monotonic|perf_counter|clock_gettime|uptime
 # These create a daemon's clock, run outside its drivers, or only time their own blocking calls.
 MAY_READ_SYSTEM_CLOCK = {
     "primary.overhead_table",  # other processes read its times
-    "secondary.disk.backlog",  # it measures the storage, which no test's clock speeds up
+    "secondary.disk.apply_lag",  # it measures the storage, which no test's clock speeds up
     *("primary.main", "secondary.main"),
     *("wire.one_shot_client", "wire.supervisor_client"),
     *("wire.listener", "wire.rate_limit"),  # a block must end even if a test has stopped the daemon's clock

@@ -26,7 +26,7 @@ DESTRUCTIVE = re.compile(
     # The product's own functions that write to any path.
     r"|.*\.(atomic\.(put|put_volatile|remove)|file_io\.replacing|open_exclusively|write_journal|recovery\.recover)"
 )
-WRITING_CLASSES = {"DirectFile", "DiskStore", "UndoFile", "OverlayFile", "WriteSpillFile"}
+WRITING_CLASSES = {"DirectFile", "DiskStore", "UndoFile", "OverlayFile", "SpoolFile"}
 PROGRAMS = (
     "lvremove|lvreduce|lvresize|lvrename|lvconvert|vgremove|pvcreate|pvremove|blkdiscard|wipefs|mkfs|mke2fs|mkswap|e2fsck"
     "|sfdisk|sgdisk|parted|shred|dd|truncate|fallocate|rsync"
@@ -47,10 +47,10 @@ REVIEWED = {
         "admin.ownership_overrides": "recover",
         "cluster.local.final_disks": "recover",
         "cluster.local.replica_claim": "recover",
-        "secondary.disk.recovery": "DiskStore OverlayFile UndoFile WriteSpillFile open_exclusively open_exclusively",
+        "secondary.disk.recovery": "DiskStore OverlayFile SpoolFile UndoFile open_exclusively open_exclusively",
     },
     "It checks the proof against each open volume before it creates the store, and copies the journal to resize it.": {
-        "secondary.disk.replica": "DirectFile DiskStore OverlayFile UndoFile WriteSpillFile write_journal"
+        "secondary.disk.replica": "DirectFile DiskStore OverlayFile SpoolFile UndoFile write_journal"
         + 2 * " open_exclusively"
     },
     "It writes no bytes, or the word is not a command that it runs.": {

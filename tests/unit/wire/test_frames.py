@@ -115,7 +115,7 @@ def test_kind_values_match_specification() -> None:
         "SYNC_GRANT": 0x50,
         "NO_REPLICA": 0x51,
         "COLO_REPORT": 0x4E,
-        "MIRROR": 0x8D,
+        "FEED": 0x8D,
         "OUTPUT_ACK": 0xC3,
     }
 
@@ -306,15 +306,7 @@ def test_frames_of_one_part_share_two_zeromq_parts() -> None:
 
 @pytest.mark.parametrize(
     "change",
-    [
-        {"session": 2},
-        {"term": 2},
-        {"epoch": 6},
-        {"part": 1},
-        {"flags": 2},
-        {"kind": Kind.DIGESTS},
-        {"kind": Kind.MIRROR},
-    ],
+    [{"session": 2}, {"term": 2}, {"epoch": 6}, {"part": 1}, {"flags": 2}, {"kind": Kind.DIGESTS}, {"kind": Kind.FEED}],
 )
 def test_foreign_frame_in_a_message_is_rejected(change: dict[str, Any]) -> None:
     first = replace(ZERO, epoch=0, length=24)

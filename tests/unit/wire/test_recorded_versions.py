@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.devices.net.packet_mirror import decode_records
+from checkpointd.devices.net.packet_feed import decode_records
 from checkpointd.native import DigestKey
 from checkpointd.wire import messages, versions
 from checkpointd.wire.frames import Channel, FrameError, Kind, OutputAck, check_digest, unpack_message
@@ -35,7 +35,7 @@ def test_recorded_frames_of_every_kind_are_read(version: int) -> None:
         assert (header.kind.name, header.version, header.session, header.term) == (name, version, SESSION, TERM)
         if header.kind is Kind.OUTPUT_ACK:
             assert OutputAck.unpack(header, payload) == OutputAck(12, 9, 4)
-        elif header.kind is Kind.MIRROR:
+        elif header.kind is Kind.FEED:
             assert [record.data for record in decode_records(bytes(payload))] == [b"frame"]
         elif header.kind.channel in (Channel.BULK_TO_PRIMARY, Channel.BULK_TO_SECONDARY):
             check_digest(header, payload, DigestKey(SEED))

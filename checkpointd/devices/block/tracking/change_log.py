@@ -53,7 +53,7 @@ from checkpointd.util.fs import open_fd
 
 log = logging.getLogger(__name__)
 
-FINGERPRINT_REGIONS: Final = 8  # most recently written regions in a fingerprint; they are read at each stop and start
+STOP_SAMPLES: Final = 8  # the most recently written regions, which are read at each stop and start
 # s before each read of an era map that is in use. Between two calls of its writer, a flat one counts as overwritten.
 READ_DELAYS: Final = (0, 0.002, 0.02, 0.1)
 
@@ -84,7 +84,7 @@ class ChangeRecord:
     era: int = 1  # the first era of the map that counts as dirty
     samples: tuple[ExtentSample, ...] = ()  # newest first; each is valid while its region is clean
     sample_eras: tuple[int, ...] = ()  # of each of `samples` in the map (samples.py); (): all are of earlier runs
-    fingerprint: tuple[ExtentSample, ...] = ()  # of the last stop or crash, newest first; valid while `closed`
+    stop_samples: tuple[ExtentSample, ...] = ()  # of the last stop or crash, newest first; valid while `closed`
     peer: str = FORMER_OWNER  # the standby that `points` and `dirty` follow
     peers: tuple[PeerBitmap, ...] = ()  # newest first
     crash_peer: str = ""  # the standby at this host's last crash, until it has accepted a session
@@ -173,7 +173,7 @@ class ChangeLog:
 
     def inspect(self, volume: Path) -> VolumeEvidence:
         """Return whether a volume that is not being written has what its guest left on it, with the samples of its
-        last sync. Reads up to FINGERPRINT_REGIONS MiB. Changes and raises nothing.
+        last sync. Reads up to STOP_SAMPLES MiB. Changes and raises nothing.
         """
         with suppress(OSError, ValueError, state_file.NewerStateError):
             for _ in range(2):  # close() may remove the map after the record was read
@@ -237,7 +237,7 @@ class ChangeLog:
             )
         else:  # without a map, the kernel's accounting includes the writes of the secondary or of an untracked guest
             written = record.map_name != "" and self.written_since(record, volume)
-        if written or not write_evidence.matches(volume, (*samples, *(record.fingerprint if record.closed else ()))):
+        if written or not write_evidence.matches(volume, (*samples, *(record.stop_samples if record.closed else ()))):
             return write_evidence.MODIFIED
         return VolumeEvidence(Integrity.INTACT, samples, tuple(each.session for each in record.points))
 
@@ -269,22 +269,22 @@ class ChangeLog:
             return path.absolute()
 
     def stop(self, era_file: Path, volume: Path) -> None:
-        """Store the fingerprint of the volume, because the run with this era map has ended cleanly. `volume`: its
+        """Store the stop samples of the volume, because the run with this era map has ended cleanly. `volume`: its
         OpenVolume.source.
         """
 
         def closed(record: ChangeRecord) -> ChangeRecord:
             eras = era_map.read(era_file, record.map_format)
-            recent = era_map.latest(eras, FINGERPRINT_REGIONS)
-            offsets = [region * REGION_BYTES for region in recent] + [each.offset for each in record.fingerprint]
+            recent = era_map.latest(eras, STOP_SAMPLES)
+            offsets = [region * REGION_BYTES for region in recent] + [each.offset for each in record.stop_samples]
             write_evidence.flush(volume)
-            extents = [(offset, REGION_BYTES) for offset in dict.fromkeys(offsets)][:FINGERPRINT_REGIONS]
-            fingerprint = tuple(write_evidence.sample(volume, extents))
+            extents = [(offset, REGION_BYTES) for offset in dict.fromkeys(offsets)][:STOP_SAMPLES]
+            stop_samples = tuple(write_evidence.sample(volume, extents))
             if self._map_overwritten(record):
                 record = replace(record, points=(), peers=())
             peers = tuple(each.including(era_map.written_since(eras, each.era)) for each in record.peers)
             record = replace(record, dirty=_merged(record, eras), peers=peers)  # the map has no checksum
-            return replace(record, closed=True, stamp=write_evidence.stamp(volume), fingerprint=fingerprint)
+            return replace(record, closed=True, stamp=write_evidence.stamp(volume), stop_samples=stop_samples)
 
         self._update(era_file, closed)
 
@@ -401,8 +401,8 @@ class ChangeLog:
         if verified is None or self._inspect(record, volume).integrity is not Integrity.INTACT:
             raise ValueError("the volume was modified by another program, or cannot be verified")
         # After a crash, the baselines hold for as long as the volume has the samples that have proved them.
-        proof = verified.fingerprint if _has_crashed(record, volume) else ()
-        self._store(replace(verified, closed=True, fingerprint=record.fingerprint if record.closed else proof))
+        proof = verified.stop_samples if _has_crashed(record, volume) else ()
+        self._store(replace(verified, closed=True, stop_samples=record.stop_samples if record.closed else proof))
 
     def add_point(self, era_file: Path | None, point: SyncPoints, era: int, size: int, theirs: Baseline | None) -> None:
         """Start a bitmap for the content at the start of `era`, which must be on stable storage. For `era_file` see
@@ -435,7 +435,7 @@ class ChangeLog:
                 self._remove()
                 return None
             baseline = Changes(record, None).baseline()
-            self._store(replace(record, dirty=baseline.dirty, unverified=b"", fingerprint=(), peers=(), crash_peer=""))
+            self._store(replace(record, dirty=baseline.dirty, unverified=b"", stop_samples=(), peers=(), crash_peer=""))
             return baseline
 
     def mark(self, dirty: bytes) -> None:
@@ -480,11 +480,11 @@ class ChangeLog:
 
     def close_replica(self, volume: Path, extents: Iterable[tuple[int, int]]) -> None:
         """Start the log of a replica that the secondary no longer writes to. It has no sync point, and only shows
-        whether the volume changes. `extents`: for its fingerprint (offset and length, in bytes).
+        whether the volume changes. `extents`: for its stop samples (offset and length, in bytes).
         """
         with self._locked():
             write_evidence.flush(volume)
-            self._store(replace(_new(volume), closed=True, fingerprint=tuple(write_evidence.sample(volume, extents))))
+            self._store(replace(_new(volume), closed=True, stop_samples=tuple(write_evidence.sample(volume, extents))))
 
     def remove(self) -> None:
         """Remove the log, because it no longer describes the volume."""
@@ -540,7 +540,7 @@ class ChangeLog:
         if changes.eras is None or not _has_crashed(record, volume):
             return changes
         found = matching(volume, record.dated_samples)
-        whole = replace(changes.without_map(), fingerprint=tuple(found), crash_peer=record.peer)
+        whole = replace(changes.without_map(), stop_samples=tuple(found), crash_peer=record.peer)
         era = first_unverified_era(found.values())
         if not era:
             return Changes(replace(whole, points=(), peers=()), None)

@@ -100,7 +100,7 @@ def remove(device: str) -> None:
                 ChangeLog.of(era_file).stop(era_file, volume)
         except OSError as error:
             log.warning(
-                "Cannot store the fingerprint of %s: %s. The next resync may compare the entire disk. No action is "
+                "Cannot store the checksums of %s: %s. The next resync may compare the entire disk. No action is "
                 "needed.",
                 device,
                 error,
@@ -169,7 +169,7 @@ def tracker(device: str, size: int, drain: Callable[[], None]) -> Tracker | None
 
 def _next_era(name: str, era_file: Path, drain: Callable[[], None]) -> int:
     with _exclusive(era_file):
-        if not _usage(name).has_backlog:
+        if not _usage(name).has_unmerged_eras:
             dm.message(name, "checkpoint")
         era = int(dm.status(name)[2])  # "block size, used/total blocks, current era, snapshot"
     drain()

@@ -51,7 +51,7 @@ class Usage(NamedTuple):
     total: int  # blocks
 
     @property
-    def has_backlog(self) -> bool:
+    def has_unmerged_eras(self) -> bool:
         """Whether the write sets of several past eras are not merged yet."""
         return self.used > self._normal
 

@@ -18,8 +18,8 @@
 #define TICK_NS 1000000ll           /* 1 ms: short compared with an epoch, long compared with a wakeup */
 /* After a pause, the guest catches up by at most this much. */
 #define CATCH_UP_NS 50000000ll      /* 50 ms: hides scheduling, does not turn a pause into a burst */
-/* A secondary VM runs no step before it is mirrored, so a continuous program mirrors its progress. */
-#define MIRROR_TICKS 512u           /* steps; the VM catches up on that many in about 0.1 ms */
+/* A secondary VM runs no step before it is forwarded, so a continuous program forwards its progress. */
+#define FORWARD_TICKS 512u          /* steps; the VM catches up on that many in about 0.1 ms */
 /* A request preempts the load, as an interrupt would. Otherwise a saturated guest would never reply. */
 #define POLL_TICKS 256u             /* steps; a poll costs about as much as two */
 
@@ -129,14 +129,14 @@ static void submit(struct host *h, uint32_t slot)
     disk_submit(&h->disk, slot, request->block, data);
 }
 
-/* Write the step that has just run to the packet mirror. */
-static void mirror_step(struct host *h, enum step_kind kind, const struct sockaddr_storage *from, socklen_t from_bytes,
-                        const void *input, uint32_t bytes)
+/* Write the step that has just run to the packet feed. */
+static void forward_step(struct host *h, enum step_kind kind, const struct sockaddr_storage *from, socklen_t from_bytes,
+                         const void *input, uint32_t bytes)
 {
-    struct mirrored_step step = { .step = guest_step_number(h->machine), .last_input = h->last_input, .kind = kind };
+    struct forwarded_step step = { .step = guest_step_number(h->machine), .last_input = h->last_input, .kind = kind };
 
-    nic_mirror(&h->nic, &step, from, from_bytes, input, bytes);
-    h->last_mirrored = step.step;
+    nic_forward(&h->nic, &step, from, from_bytes, input, bytes);
+    h->last_forwarded = step.step;
     if (kind != STEP_TICK)
         h->last_input = step.step;
 }
@@ -161,9 +161,9 @@ static bool run_step(struct host *h, enum step_kind kind, const struct sockaddr_
     }
     if (rc != 0)
         return fail(h, rc);     /* an input that is not in the log must not be run */
-    /* A step that ends the guest is not mirrored: the secondary VM must remain a copy that can be promoted. */
+    /* A step that ends the guest is not forwarded: the secondary VM must remain a copy that can be promoted. */
     if (kind != STEP_TICK && result.end == END_NONE)
-        mirror_step(h, kind, from, from_bytes, input, bytes);
+        forward_step(h, kind, from, from_bytes, input, bytes);
     if (changed)
         *changed = result.changed;
     if (result.written) {
@@ -327,8 +327,8 @@ static bool serve_ticks(struct host *h, int64_t *due_ns)
             return false;
         *due_ns += period_ns;
     }
-    if (guest_step_number(h->machine) >= h->last_mirrored + MIRROR_TICKS)
-        mirror_step(h, STEP_TICK, NULL, 0, NULL, 0);
+    if (guest_step_number(h->machine) >= h->last_forwarded + FORWARD_TICKS)
+        forward_step(h, STEP_TICK, NULL, 0, NULL, 0);
     return true;
 }
 
@@ -422,7 +422,7 @@ int host_start(struct host *h, bool paused)
     if (tick_rate(h) > TICK_RATE_MAX)
         return -EINVAL;
     h->computes = program.kind == PROGRAM_COMPUTE;
-    h->last_input = h->last_mirrored = header->step;
+    h->last_input = h->last_forwarded = header->step;
     h->random = (uint64_t)now_ns();
     STORE(h->control->paused, paused);
     STORE(h->control->step, header->step);
@@ -517,7 +517,7 @@ void host_detach(struct host *h)
 
     mapper_stop(&h->mapper);
     disk_detach(&h->disk);
-    host_set_mirror(h, -1);
+    host_set_feed(h, -1);
     log_lock(c);
     c->log_on = 0;
     log_unlock(c);
@@ -525,9 +525,9 @@ void host_detach(struct host *h)
     event_signal(h->kick);
 }
 
-void host_set_mirror(struct host *h, int fd)
+void host_set_feed(struct host *h, int fd)
 {
-    ck_packet_ring_set_mirror(h->nic.ring, fd);
+    ck_packet_ring_set_feed(h->nic.ring, fd);
 }
 
 int host_enable_log(struct host *h)

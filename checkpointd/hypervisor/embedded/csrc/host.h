@@ -32,7 +32,7 @@ struct host {
     uint64_t computed;
     uint64_t random;            /* state of the generator for guest_add_random() */
     uint64_t last_input;        /* the last step with an input; at first, the step at which the guest has started */
-    uint64_t last_mirrored;     /* the last step that was written to the packet mirror */
+    uint64_t last_forwarded;    /* the last step that was written to the packet feed */
     bool running;
     pthread_t thread;
     uint32_t stop;              /* the requested end_reason; 0: none */
@@ -74,11 +74,11 @@ int host_balloon(struct host *h, bool in, const uint32_t *pfns, uint32_t nr);
 int64_t host_balloon_result(struct host *h);
 
 /* Attach an engine, and return its end of the mapper's socket in *fd. Detaching drops its mappings, disables the dirty
- * log and the packet mirror, and withdraws any suspend request. It does not change the output. */
+ * log and the packet feed, and withdraws any suspend request. It does not change the output. */
 int host_attach(struct host *h, int *fd);
 void host_detach(struct host *h);
-/* Take ownership of the writing end of a packet mirror, which replaces the last one. */
-void host_set_mirror(struct host *h, int fd);
+/* Take ownership of the writing end of a packet feed, which replaces the last one. */
+void host_set_feed(struct host *h, int fd);
 /* Enable the dirty log with all pages clean; -EINVAL if it is already enabled. */
 int host_enable_log(struct host *h);
 

@@ -93,14 +93,14 @@ void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_b
     ck_packet_ring_put(nic->ring, fill(ck_packet_ring_reserve(nic->ring), to, to_bytes, data, bytes), 0, 0);
 }
 
-void nic_mirror(struct nic *nic, const struct mirrored_step *step, const struct sockaddr_storage *from,
-                socklen_t from_bytes, const void *input, uint32_t bytes)
+void nic_forward(struct nic *nic, const struct forwarded_step *step, const struct sockaddr_storage *from,
+                 socklen_t from_bytes, const void *input, uint32_t bytes)
 {
-    _Alignas(struct datagram) uint8_t frame[sizeof *step + sizeof(struct datagram) + MIRRORED_MAX];
+    _Alignas(struct datagram) uint8_t frame[sizeof *step + sizeof(struct datagram) + FORWARDED_MAX];
 
-    if (bytes > MIRRORED_MAX)
+    if (bytes > FORWARDED_MAX)
         return;
     memcpy(frame, step, sizeof *step);
     uint32_t size = fill((struct datagram *)(frame + sizeof *step), from, from_bytes, input, bytes);
-    ck_packet_ring_mirror_input(nic->ring, 0, 0, frame, (uint32_t)sizeof *step + size);
+    ck_packet_ring_forward_input(nic->ring, 0, 0, frame, (uint32_t)sizeof *step + size);
 }

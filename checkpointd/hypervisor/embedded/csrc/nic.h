@@ -5,7 +5,7 @@
  * The guest thread puts datagrams into the ring, and the transmit thread sends the released ones. Buffered datagrams
  * are lost if the process dies.
  *
- * In COLO mode the ring mirrors each buffered datagram, and the guest thread mirrors each step that has an input.
+ * In COLO mode the ring forwards each buffered datagram, and the guest thread forwards each step that has an input.
  */
 #ifndef EMBEDDED_NIC_H
 #define EMBEDDED_NIC_H
@@ -26,16 +26,16 @@ struct datagram {
     uint8_t data[];
 };
 
-/* The start of a mirrored input. A struct datagram follows, with the address for the step's reply and with its
+/* The start of a forwarded input. A struct datagram follows, with the address for the step's reply and with its
  * input. secondary_host.py reads both. */
-struct mirrored_step {
+struct forwarded_step {
     uint64_t step;
     uint64_t last_input;    /* no step between that one and this one had an input, so a lost record is detected */
     uint32_t kind;          /* enum step_kind */
     uint32_t reserved;
 };
 
-#define MIRRORED_MAX 16384u     /* bytes of a mirrored input: a batch of the balloon (toolstack.py) */
+#define FORWARDED_MAX 16384u    /* bytes of a forwarded input: a batch of the balloon (toolstack.py) */
 
 struct nic {
     int udp;                /* owned */
@@ -54,8 +54,8 @@ int nic_start(struct nic *nic);
 void nic_stop(struct nic *nic);
 /* Only the guest thread may call this. A datagram has DATAGRAM_MAX bytes at most (guest.h). */
 void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_bytes, const void *data, uint32_t bytes);
-/* Write a step to the packet mirror, if there is one. `from` may be NULL. An input that is too long is lost. */
-void nic_mirror(struct nic *nic, const struct mirrored_step *step, const struct sockaddr_storage *from,
-                socklen_t from_bytes, const void *input, uint32_t bytes);
+/* Write a step to the packet feed, if there is one. `from` may be NULL. An input that is too long is lost. */
+void nic_forward(struct nic *nic, const struct forwarded_step *step, const struct sockaddr_storage *from,
+                 socklen_t from_bytes, const void *input, uint32_t bytes);
 
 #endif

@@ -14,7 +14,7 @@
 #include "clock.h"
 #include "libs.h"
 
-#define CONNECT_RETRY 1000 /* us; between connection attempts while the socket's backlog is full */
+#define CONNECT_RETRY 1000 /* us; between connection attempts while the listen queue is full */
 #define FIRST_ID 100 /* above the IDs of a checkpoint: QEMU may send the reply for a dead client to the next one */
 
 void xen_qmp_close(struct xen_qmp *q)
@@ -41,7 +41,7 @@ int xen_qmp_connect(struct xen_qmp *q, const char *path, int64_t deadline)
         return -errno;
     while (connect(q->fd, (struct sockaddr *)&address, sizeof address) < 0) {
         rc = -errno;
-        if (rc == -EAGAIN && ck_now_ns() < deadline) { /* the backlog is full */
+        if (rc == -EAGAIN && ck_now_ns() < deadline) { /* the listen queue is full */
             usleep(CONNECT_RETRY);
             continue;
         }

@@ -1,4 +1,4 @@
-"""COLO on real interfaces: the primary VM's frames are mirrored whole, and the secondary VM's vif is isolated."""
+"""COLO on real interfaces: the primary VM's frames are forwarded whole, and the secondary VM's vif is isolated."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from checkpointd._native import ffi
 from checkpointd.devices.net import isolated_port, packet_socket, state, tc
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.devices.net.isolated_port import IsolatedPort
-from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
+from checkpointd.devices.net.packet_feed import MAX_RECORD, FeedRecord, RecordKind, decode_records
 from checkpointd.devices.net.topology import LinkEvents
 from checkpointd.util.errors import HypervisorError
 from tests.support.harness.processes import until
@@ -77,36 +77,36 @@ def output(net: Network, guest: socket.socket, tmp_path: Path) -> Iterator[Netwo
 
 
 @pytest.fixture
-def mirror(output: NetworkOutput) -> Iterator[socket.socket]:
-    with output.open_mirror() as reading:
+def feed(output: NetworkOutput) -> Iterator[socket.socket]:
+    with output.open_feed() as reading:
         reading.settimeout(PATIENCE)
         yield reading
 
 
-def next_record(mirror: socket.socket) -> MirrorRecord:
+def next_record(feed: socket.socket) -> FeedRecord:
     """Return the next record of a test's frame, skipping those that the hosts send by themselves."""
     while True:
-        (record,) = decode_records(mirror.recv(MAX_RECORD))
+        (record,) = decode_records(feed.recv(MAX_RECORD))
         if KIND in (record.data[24:26], record.data[28:30]) or record.data.endswith(PAYLOAD[-SEGMENT:]):
             return record
 
 
-def test_mirror_has_input_and_output_once_and_acked_prefix_is_released(
-    output: NetworkOutput, mirror: socket.socket, guest: socket.socket, client: socket.socket
+def test_feed_has_input_and_output_once_and_acked_prefix_is_released(
+    output: NetworkOutput, feed: socket.socket, guest: socket.socket, client: socket.socket
 ) -> None:
     client.send(to_guest(b"request"))
     assert next_text(guest) == b"request"
-    assert next_record(mirror) == MirrorRecord(RecordKind.INPUT, 5, 1, 0, PLAIN + to_guest(b"request"))
+    assert next_record(feed) == FeedRecord(RecordKind.INPUT, 5, 1, 0, PLAIN + to_guest(b"request"))
     for number, text in enumerate((b"first", b"second"), 1):
         guest.send(frame(text))
-        assert next_record(mirror) == MirrorRecord(RecordKind.OUTPUT, 5, 1, number, PLAIN + frame(text))
+        assert next_record(feed) == FeedRecord(RecordKind.OUTPUT, 5, 1, number, PLAIN + frame(text))
     output.release_frames(1, 1)
     assert next_text(client) == b"first"
     until(lambda: output.stats().buffered_packets == 1, "the counter")
     client.send(to_guest(b"last"))
-    assert next_record(mirror).data == PLAIN + to_guest(b"last"), "the released frame is not mirrored again"
-    output.close_mirror()
-    until(lambda: not mirror.recv(MAX_RECORD), "the end of the mirror")
+    assert next_record(feed).data == PLAIN + to_guest(b"last"), "the released frame is not forwarded again"
+    output.close_feed()
+    until(lambda: not feed.recv(MAX_RECORD), "the end of the feed")
     assert len(Path("/proc/thread-self/net/packet").read_text(encoding="ascii").splitlines()) == 1, "no capture is left"
 
 
@@ -133,20 +133,20 @@ def test_input_that_is_read_after_a_checkpoint_keeps_its_epoch(
     client.send(to_guest(b"3"))
     while next_text(guest) != b"3":
         pass
-    with output.open_mirror() as mirror:
-        mirror.settimeout(PATIENCE)
+    with output.open_feed() as feed:
+        feed.settimeout(PATIENCE)
         output._require_open().set_capture(str(socket.if_nametoindex("vif1.0")), capture)
-        records = [next_record(mirror) for _ in range(2)]
-    assert records == [MirrorRecord(RecordKind.INPUT, 5, n, 0, PLAIN + to_guest(b"%d" % n)) for n in (2, 3)]
+        records = [next_record(feed) for _ in range(2)]
+    assert records == [FeedRecord(RecordKind.INPUT, 5, n, 0, PLAIN + to_guest(b"%d" % n)) for n in (2, 3)]
 
 
 @pytest.mark.parametrize("vlan", [None, 7])
-def test_gso_input_is_mirrored_and_injected_whole(net: Network, mirror: socket.socket, vlan: int | None) -> None:
+def test_gso_input_is_forwarded_and_injected_whole(net: Network, feed: socket.socket, vlan: int | None) -> None:
     header, sent = gso_to_guest(vlan)
     with wire_of(net.client) as client:
         client.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
         client.send(header + sent)
-    data = next_record(mirror).data
+    data = next_record(feed).data
     assert data[tc.HEADER :] == sent
     assert (data[:2], data[4:10]) == (header[:2], header[4:])  # the kernel chooses hdr_len
     with Host() as vm:
@@ -156,8 +156,8 @@ def test_gso_input_is_mirrored_and_injected_whole(net: Network, mirror: socket.s
             until(lambda: packets.recv(MAX_RECORD).endswith(PAYLOAD), "the whole frame")
 
 
-def test_mirror_follows_hotplugged_renamed_and_removed_interfaces(
-    net: Network, output: NetworkOutput, mirror: socket.socket
+def test_feed_follows_hotplugged_renamed_and_removed_interfaces(
+    net: Network, output: NetworkOutput, feed: socket.socket
 ) -> None:
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03", bridged=False)
     net.dom0.ip("link set vif1.1 down")
@@ -166,12 +166,12 @@ def test_mirror_follows_hotplugged_renamed_and_removed_interfaces(
     output.sync_interfaces({"vif1.0": 5, "web-lan": 6})
     with wire_of(net.dom0, "web-lan") as packets:
         packets.send(to_guest(b"renamed"))
-    assert next_record(mirror) == MirrorRecord(RecordKind.INPUT, 6, 1, 0, PLAIN + to_guest(b"renamed"))
+    assert next_record(feed) == FeedRecord(RecordKind.INPUT, 6, 1, 0, PLAIN + to_guest(b"renamed"))
     net.dom0.ip("link del web-lan")
     output.sync_interfaces({"vif1.0": 5})
     with wire_of(net.dom0, "vif1.0") as packets:
         packets.send(to_guest(b"remaining"))
-    assert next_record(mirror).interface == 5
+    assert next_record(feed).interface == 5
 
 
 # ---------------------------------------------------------------- the secondary
@@ -204,8 +204,8 @@ def test_port_exchanges_frames_with_vm_only(
     net: Network, port: IsolatedPort, guest: socket.socket, client: socket.socket
 ) -> None:
     client.send(to_guest(b"from the bridge"))
-    assert port.send(PLAIN + to_guest(b"mirrored"))
-    assert next_text(guest) == b"mirrored"
+    assert port.send(PLAIN + to_guest(b"forwarded"))
+    assert next_text(guest) == b"forwarded"
     guest.send(frame(b"response", vlan=7))
     assert next_output(port) == PLAIN + frame(b"response", vlan=7)
     guest.send(frame(b"obsolete"))

@@ -16,7 +16,7 @@ import pytest
 
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.overlay import EXTENT_BYTES, DiskOverlay
-from checkpointd.devices.net.packet_mirror import RecordKind
+from checkpointd.devices.net.packet_feed import RecordKind
 from checkpointd.hypervisor.base import PAGE_SIZE, ReplicaView
 from checkpointd.hypervisor.embedded import secondary_vm, toolstack
 from checkpointd.hypervisor.embedded.protocol import NotStartedError
@@ -191,7 +191,7 @@ def test_interrupt_ends_a_rollback_that_waits_for_a_stopped_secondary_vm(
             rollback.result(PATIENCE)
 
 
-def test_secondary_vm_exits_with_its_secondary_and_closed_mirror_gets_no_records(
+def test_secondary_vm_exits_with_its_secondary_and_closed_feed_gets_no_records(
     sides: tuple[Side, Side], tmp_path: Path
 ) -> None:
     with BothVms(sides, sides[0].guest("kv", PAGES), tmp_path) as both:
@@ -199,10 +199,10 @@ def test_secondary_vm_exits_with_its_secondary_and_closed_mirror_gets_no_records
         wait_exit(both.vm_pid)
 
         both.request("incr n", relay=False)
-        both.domain.output.close_mirror()
+        both.domain.output.close_feed()
         both.client.send(b"c 2 incr n")
         wait_buffered(both.domain, 2)
-        assert both._mirror.recv(1) == b""
+        assert both._feed.recv(1) == b""
         both.domain.output.release_frames(2, 1)
         assert both.client.receive(PATIENCE) == b"c 1 1 ok 1 1"
         until(lambda: both.domain.output.stats().buffered_packets == 1, "the count")

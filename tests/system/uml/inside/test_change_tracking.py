@@ -167,7 +167,7 @@ def test_engine_finds_the_holes_of_a_raw_file_below_the_mirror(dom0: Dom0) -> No
     dom0.remove()
 
 
-def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0: Dom0) -> None:
+def test_engine_starts_an_era_under_the_mirror_and_ends_with_stop_samples(dom0: Dom0) -> None:
     device = dom0.synced()
     with dom0.engine() as disks:
         tracker = disks.trackers[0]

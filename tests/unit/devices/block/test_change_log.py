@@ -359,7 +359,7 @@ def test_advance_by_an_engine_of_an_earlier_run_is_ignored(host: Host) -> None:
 
 def test_inspect_is_modified_only_for_changed_content_after_a_clean_stop(host: Host) -> None:
     host.log.stop(host.era_file, host.volume)
-    host.start()  # a run without writes keeps the regions of the fingerprint
+    host.start()  # a run without writes keeps the regions of the stop samples
     host.log.stop(host.era_file, host.volume)
     os.truncate(host.volume, 2 * SIZE)
     replace_volume(host)

@@ -35,8 +35,8 @@ from checkpointd.devices.block.write_set import Write, WriteSet
 from checkpointd.primary.disk.inheritance import POLL_INTERVAL_NS, InheritanceSender
 from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.inheritance import Inheritance
+from checkpointd.secondary.disk.samples import VolumeSamples
 from tests.support.fakes.disks import HEAD
 from tests.support.rigs.host_crash import move_to_earlier_boot
 
@@ -84,7 +84,7 @@ class Host:
             mismatch=None,
             unsynced=False,
             admitted=[],
-            stored=SimpleNamespace(samples=VolumeFingerprint({})),
+            stored=SimpleNamespace(samples=VolumeSamples({})),
         )
 
     def apply(self, writes: Mapping[int, int]) -> None:
@@ -378,7 +378,7 @@ def explore(directory: Path, seeds: Iterable[int]) -> None:
 @pytest.fixture(autouse=True)
 def _less_io(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    monkeypatch.setattr(change_log, "FINGERPRINT_REGIONS", 0)
+    monkeypatch.setattr(change_log, "STOP_SAMPLES", 0)
 
 
 @pytest.fixture(autouse=True)

@@ -28,7 +28,7 @@ def test_short_output_defers_work_until_it_is_released() -> None:
 
 
 @pytest.mark.parametrize(("waiting", "burst"), [(True, 2), (False, 4)])
-def test_backlog_after_an_outage_is_limited(waiting: bool, burst: int) -> None:
+def test_overdue_work_after_an_outage_is_limited(waiting: bool, burst: int) -> None:
     pacer = Pacer(SECOND)
     assert pacer.take(0, output_waiting=False) == 1
     assert sum(pacer.take(3600 * SECOND, output_waiting=waiting) for _ in range(100)) == burst

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
 from checkpointd.wire.messages import Divergence
@@ -28,14 +28,14 @@ class Rig(Comparator):
         self.start(self.checkpoint())
 
     def checkpoint(self) -> int:
-        self.record(MirrorRecord(RecordKind.CHECKPOINT, 0, self.open, self.open - 10))
+        self.record(FeedRecord(RecordKind.CHECKPOINT, 0, self.open, self.open - 10))
         self.open, self.number = self.open + 1, 0
         return self.open - 11
 
     def primary(self, *frames: bytes) -> int:
         for frame in frames:
             self.number += 1
-            self.record(MirrorRecord(RecordKind.OUTPUT, 0, self.open, self.number, frame))
+            self.record(FeedRecord(RecordKind.OUTPUT, 0, self.open, self.number, frame))
         return self.matched
 
     def secondary(self, *frames: bytes, interface: int = 0) -> int:
@@ -45,7 +45,7 @@ class Rig(Comparator):
 
     def input(self, *frames: bytes) -> None:
         for frame in frames:
-            self.record(MirrorRecord(RecordKind.INPUT, 0, self.open, 0, frame))
+            self.record(FeedRecord(RecordKind.INPUT, 0, self.open, 0, frame))
 
     def delivered(self) -> list[bytes]:
         frames: list[bytes] = []
@@ -259,7 +259,7 @@ def test_obsolete_base_matches_nothing_and_reports_no_divergence() -> None:
     rig.checkpoint()
     rig.checkpoint()
     rig.start(base)
-    rig.record(MirrorRecord(RecordKind.OUTPUT, 0, base + 11, 1, tcp(0, 1, b"a")))
+    rig.record(FeedRecord(RecordKind.OUTPUT, 0, base + 11, 1, tcp(0, 1, b"a")))
     assert (rig.matched, rig.divergence) == (0, None)
 
 
@@ -279,7 +279,7 @@ def test_rollback_replays_records_that_preceded_it_and_drops_old_output(start_fi
     rig.open += 1
     rig.input(PEER.udp(b"1"), PEER.udp(b"2"))
     rig.primary(udp(b"a"))
-    checkpoint = MirrorRecord(RecordKind.CHECKPOINT, 0, 12, 2)
+    checkpoint = FeedRecord(RecordKind.CHECKPOINT, 0, 12, 2)
     if not start_first:
         rig.record(checkpoint)
     rig.start(2)

@@ -44,7 +44,7 @@ def divergence_after_interval(rig: Rig) -> str | None:
 
 # ---------------------------------------------------------------- replayed input
 
-# What the mirror shows of the guest and of the client after the request.
+# What the feed shows of the guest and of the client after the request.
 AFTER_REQUEST: dict[str, tuple[Frames, Frames]] = {
     "acknowledged": (lambda f: [f.tcp(100, 53, b"ok")], lambda f: []),
     "partly acknowledged": (lambda f: [f.tcp(100, 51)], lambda f: []),

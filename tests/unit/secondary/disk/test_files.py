@@ -172,7 +172,7 @@ def test_thick_volume_stays_thick_after_growth_and_zeros(path: Path) -> None:
 
 
 def test_log_with_holes_is_extended_by_zeros(path: Path) -> None:
-    path.rename(path.with_suffix(".spill"))
-    with closing(files.WriteSpillFile(path)) as log:
+    path.rename(path.with_suffix(".spool"))
+    with closing(files.SpoolFile(path)) as log:
         log.write(SIZE, bytes(STEP))
         assert log.read(SIZE, STEP) == bytes(STEP)

@@ -38,9 +38,9 @@ from checkpointd.secondary.disk import (
 )
 from checkpointd.secondary.disk.batch import Batch
 from checkpointd.secondary.disk.files import File
-from checkpointd.secondary.disk.fingerprint import BEFORE_IMAGES_MAX, PACKED, SAMPLES_MAX, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.resync import Resync
+from checkpointd.secondary.disk.samples import BEFORE_IMAGES_MAX, PACKED, SAMPLES_MAX, VolumeSamples
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.util.domain_info import DISKS_MAX
 from checkpointd.util.errors import StateError
@@ -114,7 +114,7 @@ def is_found(seed: int, skip_sync: str = "", exchanges: float = 0.0) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("skip_sync", ["batch", "volume", "mark", "left", "spill"])
+@pytest.mark.parametrize("skip_sync", ["batch", "volume", "mark", "left", "spool"])
 def test_planted_missing_sync_is_found(skip_sync: str) -> None:
     assert any(is_found(seed, skip_sync) for seed in range(PLANTED))
 
@@ -180,8 +180,8 @@ def test_resume_point_stored_before_its_data_is_found(monkeypatch: pytest.Monkey
     assert any(is_found(seed) for seed in range(PLANTED))
 
 
-def test_planted_missing_fingerprint_check_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(VolumeFingerprint, "find_mismatch", lambda *_: "")
+def test_planted_missing_sample_check_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(VolumeSamples, "find_mismatch", lambda *_: "")
     assert any(is_found(seed, exchanges=0.3) for seed in range(PLANTED))
 
 
@@ -443,7 +443,7 @@ def test_superblock_fits_maximum_number_of_disks() -> None:
     assert Superblock.parse(block.render(), "journal") == block
 
 
-def test_fingerprint_with_one_hot_sector_keeps_other_samples(files: dict[str, File]) -> None:
+def test_one_hot_sector_keeps_other_samples(files: dict[str, File]) -> None:
     store = reopened(files)
     store.begin_resync()
     store.queue_resync(WriteSet([write(8 * SECTOR, fill=b"s")]))

@@ -15,7 +15,7 @@ import pytest
 from checkpointd.devices.block import nbd_transmission as nbd
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.overlay import DiskOverlay
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import Datagram, Purpose
 from checkpointd.secondary.colo import machine as colo
 from checkpointd.secondary.colo import time_shares
@@ -117,27 +117,27 @@ class Guest:
     def checkpoint(self, epoch: int) -> None:
         self.epoch, self.sent, self.driver.machine.phase = epoch, 0, colo.VmPhase.ROLLING_BACK
         self._call(self.driver._execute, colo.StopComparison())
-        self._call(self.driver.on_mirror, ANY, ANY, MirrorRecord(RecordKind.CHECKPOINT, 0, epoch, epoch).encode())
+        self._call(self.driver.on_feed, ANY, ANY, FeedRecord(RecordKind.CHECKPOINT, 0, epoch, epoch).encode())
 
     def end_rollback(self) -> None:
         machine = self.driver.machine
         machine.phase, machine.base, machine.ready = colo.VmPhase.COMPARING, self.epoch, True
         self._call(self.driver._execute, colo.StartComparison(self.epoch))
 
-    def mirror(self, kind: RecordKind, data: bytes, count: int) -> None:
-        records = [MirrorRecord(kind, 0, self.epoch + 1, self.sent + 1 + each, data) for each in range(count)]
+    def feed(self, kind: RecordKind, data: bytes, count: int) -> None:
+        records = [FeedRecord(kind, 0, self.epoch + 1, self.sent + 1 + each, data) for each in range(count)]
         self.sent += count if kind is RecordKind.OUTPUT else 0
-        self._call(self.driver.on_mirror, ANY, ANY, b"".join(record.encode() for record in records))
+        self._call(self.driver.on_feed, ANY, ANY, b"".join(record.encode() for record in records))
 
     def exchange(self, count: int = 1) -> None:
-        self.mirror(RecordKind.INPUT, b"echo", count)
-        self.mirror(RecordKind.OUTPUT, b"echo", count)
+        self.feed(RecordKind.INPUT, b"echo", count)
+        self.feed(RecordKind.OUTPUT, b"echo", count)
 
 
 FLOODS: dict[str, Callable[[Guest], object]] = {  # each at every tick
     "output of the secondary VM": lambda guest: guest.output.extend([NOISE] * 64),
-    "output of the primary VM": lambda guest: guest.mirror(RecordKind.OUTPUT, NOISE, 64),
-    "input": lambda guest: guest.mirror(RecordKind.INPUT, NOISE, 64),
+    "output of the primary VM": lambda guest: guest.feed(RecordKind.OUTPUT, NOISE, 64),
+    "input": lambda guest: guest.feed(RecordKind.INPUT, NOISE, 64),
     "reconnects of a vif": lambda guest: setattr(guest, "link_events", 64),
 }
 
@@ -207,7 +207,7 @@ def test_disk_requests_that_delay_every_tick_are_charged_in_full(gap_ns: int) ->
     assert guest.failure == OVERUSE
 
 
-def test_backlogs_of_rollbacks_are_compared_completely_in_short_turns() -> None:
+def test_records_queued_by_rollbacks_are_compared_completely_in_short_turns() -> None:
     thread = Thread()
     (guest,) = thread.guests
     for epoch in range(2, 5):
@@ -226,7 +226,7 @@ def test_queued_output_of_an_obsolete_vm_matches_nothing() -> None:
     guest.serve(is_tick=False)
     guest.checkpoint(2)
     guest.end_rollback()
-    guest.mirror(RecordKind.OUTPUT, b"old", 1)
+    guest.feed(RecordKind.OUTPUT, b"old", 1)
     thread.run(SECOND)
     assert (guest.failure, guest.matched) == (None, 0)
 

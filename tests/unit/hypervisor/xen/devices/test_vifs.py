@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.devices.net import state, tc
-from checkpointd.devices.net.packet_mirror import MAX_RECORD, RecordKind, decode_records
+from checkpointd.devices.net.packet_feed import MAX_RECORD, RecordKind, decode_records
 from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.xen.devices.attached import Device
 from checkpointd.hypervisor.xen.devices.vifs import vifs_among
@@ -124,16 +124,16 @@ def test_packet_is_released_with_its_epoch(dom0: Dom0, attach: Callable[..., Att
 
 
 @pytest.mark.parametrize(("name", "devid"), [(VIF, 3), (f"{VIF}-emu", 3), (f"vif{DOMID}.12", 12)])
-def test_mirror_records_name_the_devid(
+def test_feed_records_name_the_devid(
     dom0: Dom0, attach: Callable[..., Attached], net: Network, name: str, devid: int
 ) -> None:
     plug(dom0, 3, vifname=VIF)
     if name != VIF:
         net.plug(net.guest, name, "eth1", "00:16:3e:00:00:09", bridged=False)
-    with in_dom0(net, attach().domain.output.open_mirror) as mirror, net.dom0.wire(name) as sender:
-        mirror.settimeout(TIMEOUT)
+    with in_dom0(net, attach().domain.output.open_feed) as feed, net.dom0.wire(name) as sender:
+        feed.settimeout(TIMEOUT)
         sender.send(FRAME)
-        while not (message := mirror.recv(MAX_RECORD)).endswith(FRAME):
+        while not (message := feed.recv(MAX_RECORD)).endswith(FRAME):
             pass
     assert [(record.kind, record.interface) for record in decode_records(message)] == [(RecordKind.INPUT, devid)]
 

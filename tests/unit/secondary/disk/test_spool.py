@@ -17,7 +17,7 @@ import pytest
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.write_set import RUN, Extent, Write, WriteSet
 from checkpointd.native import DigestKey
-from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, files, spill
+from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, files, spool
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget, Reservation
@@ -39,7 +39,7 @@ class Replica:
     """A protected guest's disk, and the content that it must have."""
 
     def __init__(self, directory: Path, memory: int) -> None:
-        self.volume, self.spill = directory / "xvda", journal_of(directory, UUID).with_suffix(".spill")
+        self.volume, self.spool = directory / "xvda", journal_of(directory, UUID).with_suffix(".spool")
         self.volume.write_bytes(bytes(SIZE))
         self.budget, self._random = Budget(memory), Random(1)
         self.progressed = Mock()
@@ -75,7 +75,7 @@ class Replica:
 
 @pytest.fixture
 def replica(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica]:
-    monkeypatch.setattr(spill, "RECORD_BYTES", 2 * PART)
+    monkeypatch.setattr(spool, "RECORD_BYTES", 2 * PART)
     monkeypatch.setattr("os.fdatasync", lambda _: None)
     replica = Replica(tmp_path, getattr(request, "param", SIZE))
     yield replica
@@ -90,12 +90,12 @@ def test_large_epoch_reaches_the_volume_only_after_its_commit(replica: Replica) 
     assert replica.disks.digests(DigestKey(bytes(32)), 0, 0, 3) == (1, 3 * IN_MEMORY)
     replica.commit()
     replica.write(LARGE)
-    allocated = replica.spill.stat().st_blocks
+    allocated = replica.spool.stat().st_blocks
     assert replica.disks.sync_for_failover(2) == (1, 2)
-    assert replica.spill.stat().st_blocks < allocated, "the file must not grow under a continuous load"
+    assert replica.spool.stat().st_blocks < allocated, "the file must not grow under a continuous load"
     replica.disks.hand_over()
     assert replica.is_on_volume()
-    assert replica.spill.stat().st_size == 0
+    assert replica.spool.stat().st_size == 0
 
 
 def test_large_epoch_is_visible_to_a_secondary_vm_and_ends_a_snapshot(replica: Replica) -> None:
@@ -117,11 +117,11 @@ def test_full_state_directory_falls_back_to_a_direct_resync(replica: Replica, mo
     replica.write(1, final=True, no_replica=True)
     replica.commit()
     assert replica.is_on_volume()
-    assert replica.spill.stat().st_size == 0
+    assert replica.spool.stat().st_size == 0
 
 
 @pytest.mark.parametrize("damage", ["removed", "changed"])
-def test_replay_requires_an_intact_spill_file(
+def test_replay_requires_an_intact_spool_file(
     replica: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
     replica.write(LARGE)
@@ -134,20 +134,20 @@ def test_replay_requires_an_intact_spill_file(
         assert not replica.disks.sync()
         assert not replica.progressed.called, "a retry is no progress"
     replica.disks.close()
-    intact = replica.spill.read_bytes()
-    replica.spill.write_bytes(b"" if damage == "removed" else intact[:-PART] + bytes(512) + intact[512 - PART :])
+    intact = replica.spool.read_bytes()
+    replica.spool.write_bytes(b"" if damage == "removed" else intact[:-PART] + bytes(512) + intact[512 - PART :])
     with (
         pytest.raises(DiskError, match="damaged"),
         recover(tmp_path, record_of_replica(UUID, {"xvda": replica.volume})),
     ):
         pass
-    replica.spill.write_bytes(intact)
+    replica.spool.write_bytes(intact)
     with recover(tmp_path, record_of_replica(UUID, {"xvda": replica.volume})) as recovered:
         assert recovered.epoch == (1, 2)
     assert replica.is_on_volume()
 
 
-def test_spill_is_not_applied_again_once_a_superblock_may_have_ended_its_replay(
+def test_spool_is_not_applied_again_once_a_superblock_may_have_ended_its_replay(
     replica: Replica, tmp_path: Path
 ) -> None:
     """Its first records have sectors that later ones overwrite."""
@@ -187,7 +187,7 @@ def test_large_epochs_do_not_accumulate_behind_a_failed_volume(replica: Replica)
     replica.write(LARGE)
 
 
-def test_spill_leaves_space_for_the_logs_of_all_guests(replica: Replica, tmp_path: Path) -> None:
+def test_spool_leaves_space_for_the_logs_of_all_guests(replica: Replica, tmp_path: Path) -> None:
     with patch("os.statvfs", return_value=Mock(f_bavail=2 * files.RESERVE, f_frsize=1)):
         with pytest.raises(TooLargeError, match="No space left"):
             replica.write(LARGE)
@@ -204,13 +204,13 @@ def test_sync_completes_while_another_guest_has_all_memory_for_writes(replica: R
 
 
 @pytest.mark.parametrize("ended", [None, EndReason.POWEROFF])
-def test_end_of_session_keeps_spilled_writes_only_after_a_shutdown(replica: Replica, ended: EndReason | None) -> None:
+def test_end_of_session_keeps_spooled_writes_only_after_a_shutdown(replica: Replica, ended: EndReason | None) -> None:
     replica.write(LARGE)
     replica.commit()
     replica.write(LARGE)
     if replica.disks.end(ended):
         replica.commit()
-    assert (replica.epoch, replica.spill.stat().st_size) == (3 if ended else 2, 0)
+    assert (replica.epoch, replica.spool.stat().st_size) == (3 if ended else 2, 0)
     assert replica.is_on_volume()
 
 
@@ -219,12 +219,12 @@ def test_close_frees_the_records_that_no_batch_names(replica: Replica) -> None:
     replica.commit()
     replica.write(LARGE)
     replica.disks.close()
-    assert replica.spill.stat().st_size == 0
+    assert replica.spool.stat().st_size == 0
 
 
 def test_scattered_records_are_not_inserted_into_a_long_list(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each insertion would shift that list, so the replay of a few GiB on a large disk would take minutes."""
-    add, lengths, covering = WriteSet.add, [], spill.Spill()
+    add, lengths, covering = WriteSet.add, [], spool.Spool()
 
     def count(writes: WriteSet, disk: str, extent: Extent) -> None:
         lengths.append(writes.count)

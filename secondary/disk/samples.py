@@ -90,14 +90,14 @@ def _gaps(bounds: Sequence[int], covered: Sequence[int]) -> Iterator[tuple[int, 
             yield start, min(end, *covered[after : after + 1], start + SAMPLE_MAX)
 
 
-class VolumeFingerprint:
+class VolumeSamples:
     """The samples of all disks of a guest, newest first. A disk without any has only zeros in its head. Immutable."""
 
     def __init__(self, disks: Mapping[str, Sequence[ExtentSample]]) -> None:
         """`disks` has all disks of the guest."""
         self._disks = disks
 
-    def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
+    def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeSamples:
         """Return samples that remain valid while `writes` are applied. If the writes hit all samples of a disk, new
         ones are read from its head.
         """
@@ -106,11 +106,9 @@ class VolumeFingerprint:
             left = _untouched(disk, samples, writes)
             is_complete = _not_blank(left) or not _not_blank(samples)
             found[disk] = left if is_complete else _read(volumes[disk], disk, writes)
-        return VolumeFingerprint(found)
+        return VolumeSamples(found)
 
-    def including(
-        self, ranges: Mapping[str, Sequence[tuple[int, int]]], volumes: Mapping[str, File]
-    ) -> VolumeFingerprint:
+    def including(self, ranges: Mapping[str, Sequence[tuple[int, int]]], volumes: Mapping[str, File]) -> VolumeSamples:
         """Return these samples, led by those of AppliedRanges.outside() up to the first that is not all zeros."""
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks))
         for disk, recent in ranges.items():
@@ -122,9 +120,9 @@ class VolumeFingerprint:
                     if not _is_blank(sample):
                         break
             found[disk] = _with_newest([each for each in kept if each not in newest], newest, limit)
-        return VolumeFingerprint(found)
+        return VolumeSamples(found)
 
-    def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
+    def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeSamples:
         """Return samples for the superblock of a resync. They remain valid while `writes` are applied."""
         found = {}
         for disk, samples in self._disks.items():
@@ -132,21 +130,19 @@ class VolumeFingerprint:
             if writes.touches(disk, 0, volumes[disk].size):  # a sector of zeros may no longer be the best evidence
                 left = _not_blank(left)
             found[disk] = left or _unchanged(volumes[disk], disk, writes)
-        return VolumeFingerprint(found)
+        return VolumeSamples(found)
 
-    def after(self, writes: WriteSet) -> VolumeFingerprint:
+    def after(self, writes: WriteSet) -> VolumeSamples:
         """Return the samples once these writes are on the volumes."""
         found, limit = {}, _samples_per_disk(len(self._disks))
         for disk, samples in self._disks.items():
             kept = _untouched(disk, samples, writes)
             count = max(SAMPLES_PER_BATCH, limit - len(kept))
             found[disk] = _with_newest(kept, [*islice(_written(_candidates(writes, disk)), count)], limit)
-        return VolumeFingerprint(found)
+        return VolumeSamples(found)
 
-    def replaced_by(
-        self, writes: WriteSet, batches: Sequence[WriteSet], volumes: Mapping[str, File]
-    ) -> VolumeFingerprint:
-        """For a fingerprint of *before-images*: add samples of the contents that `writes` replace. A volume that has
+    def replaced_by(self, writes: WriteSet, batches: Sequence[WriteSet], volumes: Mapping[str, File]) -> VolumeSamples:
+        """For a set of *before-images*: add samples of the contents that `writes` replace. A volume that has
         one of them again was rolled back. `batches`: those that were merged into `writes`, oldest first.
         """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks), BEFORE_IMAGES_MAX)
@@ -154,11 +150,11 @@ class VolumeFingerprint:
             written = islice(_written(_candidates(writes, disk)), SAMPLES_PER_BATCH)
             newest = [old for new in written for old in _before_images(volumes[disk], disk, new, batches)][:limit]
             found[disk] = _with_newest([each for each in found[disk] if each not in newest], newest, limit)
-        return VolumeFingerprint(found)
+        return VolumeSamples(found)
 
-    def completed(self, volumes: Mapping[str, File]) -> VolumeFingerprint:
+    def completed(self, volumes: Mapping[str, File]) -> VolumeSamples:
         """Return these samples, plus samples from the head of each disk that has none."""
-        return VolumeFingerprint(
+        return VolumeSamples(
             {disk: _not_blank(kept) or _read(volumes[disk], disk, WriteSet()) for disk, kept in self._disks.items()}
         )
 
@@ -176,9 +172,9 @@ class VolumeFingerprint:
                 return volume.name
         return ""
 
-    def within(self, sizes: Mapping[str, int]) -> VolumeFingerprint:
+    def within(self, sizes: Mapping[str, int]) -> VolumeSamples:
         """Return the samples that lie inside disks of these sizes (bytes)."""
-        return VolumeFingerprint(
+        return VolumeSamples(
             {disk: [s for s in samples if s.offset + s.length <= sizes[disk]] for disk, samples in self._disks.items()}
         )
 
@@ -192,7 +188,7 @@ class VolumeFingerprint:
         return b"".join(b"".join(map(_pack, samples)).ljust(share, b"\0") for _, samples in sorted(self._disks.items()))
 
     @classmethod
-    def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeFingerprint:
+    def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeSamples:
         """The inverse of pack(). `disks` names all disks of the guest."""
         found, names = {}, sorted(disks)
         share = len(packed) // max(len(names), 1)

@@ -1,6 +1,6 @@
-/* See backlog.h. */
+/* See softnet.h. */
 #include "strict.h"
-#include "backlog.h"
+#include "softnet.h"
 
 #include <fcntl.h>
 #include <stdlib.h>
@@ -14,7 +14,7 @@
 #define COLUMN 11
 #define CHUNK 4096  /* bytes; the kernel returns complete lines up to this size */
 
-int ck_backlog_open(void)
+int ck_softnet_open(void)
 {
     return open("/proc/net/softnet_stat", O_RDONLY | O_CLOEXEC);
 }
@@ -32,7 +32,7 @@ static uint32_t column_of(const char *line)
     return (uint32_t)value;
 }
 
-uint32_t ck_backlog_longest(int fd)
+uint32_t ck_softnet_longest(int fd)
 {
     char text[CHUNK + 1];
     uint32_t longest = 0;
@@ -51,10 +51,10 @@ uint32_t ck_backlog_longest(int fd)
     return longest;
 }
 
-void ck_backlog_wait(int fd)
+void ck_softnet_wait(int fd)
 {
     struct timespec interval = { .tv_nsec = POLL_INTERVAL_NS };
 
-    for (int i = 0; i < MAX_POLLS && ck_backlog_longest(fd) > CK_BACKLOG_FRAMES; i++)
+    for (int i = 0; i < MAX_POLLS && ck_softnet_longest(fd) > CK_SOFTNET_FRAMES; i++)
         nanosleep(&interval, NULL);
 }

@@ -1,4 +1,4 @@
-"""Estimates how long the volumes need for a guest's committed writes, which a takeover has to wait for.
+"""Estimates the *apply lag*: how long the volumes need for a guest's committed writes. A takeover waits for them.
 
 The unit of work is the *cost* of writes: their bytes, and SEEK_COST for each separate range. The time per cost is
 measured while the volumes are written, so it includes the neighbours' load.
@@ -45,11 +45,11 @@ def cost_of(writes: WriteSet) -> int:
     return ranges * SEEK_COST + nbytes
 
 
-class Backlog:
-    """The backlog of one guest. The thread that writes to the volumes measures, and any thread may read."""
+class ApplyLag:
+    """The apply lag of one guest. The thread that writes to the volumes measures, and any thread may read."""
 
-    def __init__(self, host: list[Backlog] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
-        """`host`: shared by the backlogs of all guests. `clock` returns s."""
+    def __init__(self, host: list[ApplyLag] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+        """`host`: the list that all guests share. `clock` returns s."""
         self.cost = 0  # of the committed writes that are not synced to the volumes; set by the store
         self._host = [] if host is None else host  # those with open volumes
         self.devices: frozenset[str] = frozenset()
@@ -63,7 +63,7 @@ class Backlog:
         self._flushes = deque([0.0], maxlen=FLUSH_SAMPLES)  # s; of the journal
 
     def open(self, devices: Iterable[str]) -> None:
-        """Share the backlog with all guests whose volumes are on one of these physical devices."""
+        """Share the lag with all guests whose volumes are on one of these physical devices."""
         self.devices = frozenset(devices)
         self._host.append(self)
 
@@ -93,7 +93,7 @@ class Backlog:
 
     @property
     def is_behind(self) -> bool:
-        """Whether further writes should wait. A guest without a backlog never waits for its neighbours."""
+        """Whether further writes should wait. A guest without unapplied writes never waits for its neighbours."""
         return self.cost > 0 and self.seconds > TARGET
 
     @property

@@ -1,4 +1,4 @@
-"""The spill file: disk writes that fit neither the journal nor memory (docs/design/disks.md).
+"""The spool file: disk writes that fit neither the journal nor memory (docs/design/disks.md).
 
 The file is a series of records, in the format of the journal's batches. A record's number is its offset, plus a random
 value that changes whenever the file is empty. So no record of another file or an earlier use is valid in its place.
@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.journal_superblock import BLOCK
 from checkpointd.devices.block.write_set import RUN, Extent, WriteSet
-from checkpointd.secondary.disk.backlog import cost_of
-from checkpointd.secondary.disk.batch import NO_EPOCH, NO_SPILL, Batch, SpillRange, batch_bytes, length_of
-from checkpointd.secondary.disk.fingerprint import HEAD_BYTES
+from checkpointd.secondary.disk.apply_lag import cost_of
+from checkpointd.secondary.disk.batch import NO_EPOCH, NO_SPOOL, Batch, SpoolRange, batch_bytes, length_of
+from checkpointd.secondary.disk.samples import HEAD_BYTES
 
 if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import SparseLogFile
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
 RECORD_BYTES: Final = 8 << 20  # a record ends at this size. One at a time is in memory, and each costs a volume sync
 
 
-class Spill:
-    """Consecutive records of the spill file. False if there are none."""
+class Spool:
+    """Consecutive records of the spool file. False if there are none."""
 
-    def __init__(self, records: SpillRange = NO_SPILL) -> None:
+    def __init__(self, records: SpoolRange = NO_SPOOL) -> None:
         self.records = records
         # Extents without data that include all writes. Whole MiB bound their number. They are exact in the head of a
-        # disk, where the fingerprint needs the sectors that do not change.
+        # disk, where the samples need the sectors that do not change.
         self.covered = WriteSet()
-        self.cost = 0  # see backlog.py
+        self.cost = 0  # see apply_lag.py
 
     def __bool__(self) -> bool:
         return self.records.size > 0
@@ -54,7 +54,7 @@ class Spill:
             added.add(disk, Extent(start, end, None))
         self.covered.update(added)
 
-    def extend(self, following: Spill) -> None:
+    def extend(self, following: Spool) -> None:
         """Add the records that follow these in the file."""
         if following:
             self.records = self.records._replace(end=following.records.end) if self else following.records
@@ -62,27 +62,27 @@ class Spill:
             self.cost += following.cost
 
 
-class SpillLog:
-    """The records of one guest's spill file. Thread-safe."""
+class SpoolLog:
+    """The records of one guest's spool file. Thread-safe."""
 
     def __init__(self, file: SparseLogFile | None, disks: Iterable[str]) -> None:
         """`file`: None refuses all writes. `disks` names all disks of the guest."""
         self.file = file
         self._disks = sorted(disks)
         self._lock = threading.Lock()  # held while the file or `_used` changes
-        self._used = NO_SPILL
+        self._used = NO_SPOOL
 
-    def append(self, sets: Iterable[WriteSet], progressed: Callable[[], object]) -> Spill:
+    def append(self, sets: Iterable[WriteSet], progressed: Callable[[], object]) -> Spool:
         """Durably add these writes, oldest first. Calls `progressed` after each write. Raises OSError, and then adds
         nothing.
         """
         with self._lock:
-            file, spill = self._open(), Spill()
-            used = self._used if self._used.size else SpillRange(secrets.randbits(63), 0, 0)
+            file, spool = self._open(), Spool()
+            used = self._used if self._used.size else SpoolRange(secrets.randbits(63), 0, 0)
             at = used.end
             try:
                 for writes in _in_records(sets):
-                    spill.cover(writes)
+                    spool.cover(writes)
                     for piece in Batch(used.salt + at, NO_EPOCH, writes).render(self._disks):
                         file.write(at, piece)
                         at += len(piece)
@@ -91,10 +91,10 @@ class SpillLog:
             except OSError:
                 self._deallocate(used.end, at)
                 raise
-            spill.records, self._used = SpillRange(used.salt, used.end, at), used._replace(end=at)
-            return spill
+            spool.records, self._used = SpoolRange(used.salt, used.end, at), used._replace(end=at)
+            return spool
 
-    def read(self, records: SpillRange) -> Iterator[WriteSet]:
+    def read(self, records: SpoolRange) -> Iterator[WriteSet]:
         """Yield the writes of each record, oldest first. Raises OSError; EBADMSG if a record is missing or damaged."""
         at = records.start
         while at < records.end:
@@ -106,27 +106,27 @@ class SpillLog:
             yield record.writes
             at += length
 
-    def recover(self, records: SpillRange) -> Spill | None:
+    def recover(self, records: SpoolRange) -> Spool | None:
         """Verify the next records of an earlier process, and keep them until free(). None: they are damaged. Raises
         OSError.
         """
-        spill = Spill(records)
-        if spill:
+        spool = Spool(records)
+        if spool:
             self._used = self._used._replace(end=records.end) if self._used.size else records
         try:
             for writes in self.read(records):
-                spill.cover(writes)
+                spool.cover(writes)
         except OSError as error:
             if error.errno != errno.EBADMSG:
                 raise
             return None
-        return spill
+        return spool
 
-    def free(self, spill: Spill) -> None:
+    def free(self, spool: Spool) -> None:
         """Free the oldest or the newest records. No batch that could be replayed may name them."""
-        if not spill:
+        if not spool:
             return
-        _, start, end = spill.records
+        _, start, end = spool.records
         with self._lock:
             used = self._used
             self._used = used._replace(start=end) if start == used.start else used._replace(end=start)
@@ -135,7 +135,7 @@ class SpillLog:
     def clear(self) -> None:
         """Like free(), for the entire file."""
         with self._lock:
-            self._used = NO_SPILL
+            self._used = NO_SPOOL
             self._deallocate(0, 0)
 
     def _deallocate(self, start: int, end: int) -> None:
@@ -147,7 +147,7 @@ class SpillLog:
 
     def _open(self) -> SparseLogFile:
         if self.file is None:
-            raise OSError(errno.ENOENT, "there is no spill file")
+            raise OSError(errno.ENOENT, "there is no spool file")
         return self.file
 
 

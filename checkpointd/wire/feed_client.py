@@ -1,4 +1,4 @@
-"""The primary's mirror connection: records of the packet mirror to the secondary, and output acks back
+"""The primary's feed connection: records of the packet feed to the secondary, and output acks back
 (docs/reference/wire-protocol.md, section 10).
 """
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Volume(NamedTuple):
-    """An amount of mirror data. Small packets cost the secondary time, and large ones memory."""
+    """An amount of feed data. Small packets cost the secondary time, and large ones memory."""
 
     records: int = 0
     nbytes: int = 0
@@ -34,17 +34,17 @@ class Volume(NamedTuple):
         return self.records >= limit.records or self.nbytes >= limit.nbytes
 
 
-# One MIRROR frame. The secondary compares four of them between two reads of the control port, in a few milliseconds.
+# One FEED frame. The secondary compares four of them between two reads of the control port, in a few milliseconds.
 BATCH: Final = Volume(64, 256 << 10)
 WINDOW: Final = Volume(1024, 4 << 20)  # unconfirmed; more would only be stale when the secondary reads it
 CONFIRM_EVERY: Final = Volume(WINDOW.records // 4, WINDOW.nbytes // 4)
-BACKLOG: Final = Volume(4096, 16 << 20)  # waits for the window or a connection; covers a burst of 0.1 s at 1 Gb/s
+QUEUE: Final = Volume(4096, 16 << 20)  # waits for the window or a connection; covers a burst of 0.1 s at 1 Gb/s
 # ns for which the window may stay full. Then its frames count as lost with a connection, and sending continues.
 WINDOW_TIMEOUT_NS: Final = 1_000_000_000
 
 
-class MirrorLink:
-    """Batches records into MIRROR frames, and receives output acks. Never blocks. Only one thread may use it.
+class FeedLink:
+    """Batches records into FEED frames, and receives output acks. Never blocks. Only one thread may use it.
 
     libzmq reconnects the socket. Frames that are lost with a connection are not sent again.
     """
@@ -65,8 +65,8 @@ class MirrorLink:
         self._session = session
         self._term = term
         self._version = version
-        self._backlog: deque[bytes] = deque()
-        self._backlog_bytes = 0
+        self._queue: deque[bytes] = deque()
+        self._queue_bytes = 0
         self._sequence = 0
         self._pending: deque[tuple[int, Volume]] = deque()  # flagged frames: sequence, and what their BULK_ACK covers
         self._since_request = Volume()
@@ -76,32 +76,32 @@ class MirrorLink:
     @classmethod
     def connect(
         cls, context: Context, endpoint: Endpoint, keys: KeyPair, control: ControlLink, session: int, term: int
-    ) -> MirrorLink:
+    ) -> FeedLink:
         """Start to connect to the address that `control` has selected. Raises WireError."""
         address = control.bulk_address
         socket = dealer(context, endpoint.at(address), keys, BULK)
         return cls(socket, session, term, control.version, lambda: control.bulk_address != address)
 
     def queue(self, record: bytes) -> None:
-        """Add an encoded record for flush(). A full backlog drops its oldest record, which is the least useful."""
-        while len(self._backlog) >= BACKLOG.records or self._backlog_bytes >= BACKLOG.nbytes:
-            self._backlog_bytes -= len(self._backlog.popleft())
-        self._backlog.append(record)
-        self._backlog_bytes += len(record)
+        """Add an encoded record for flush(). A full queue drops its oldest record, which is the least useful."""
+        while len(self._queue) >= QUEUE.records or self._queue_bytes >= QUEUE.nbytes:
+            self._queue_bytes -= len(self._queue.popleft())
+        self._queue.append(record)
+        self._queue_bytes += len(record)
 
     @property
     def wants_to_send(self) -> bool:
         """Whether flush() should be called when the socket is writable."""
-        return bool(self._backlog) and not self._unconfirmed.reaches(WINDOW)
+        return bool(self._queue) and not self._unconfirmed.reaches(WINDOW)
 
     @property
     def deadline(self) -> int | None:
         """When to call flush() even if nothing is received, in ns."""
-        stuck = self._backlog and self._unconfirmed.reaches(WINDOW)
+        stuck = self._queue and self._unconfirmed.reaches(WINDOW)
         return self._sent_ns + WINDOW_TIMEOUT_NS if stuck else None
 
     def flush(self, now: int) -> None:
-        """Send as much of the backlog as the window and the socket accept. `now` is in ns."""
+        """Send as much of the queue as the window and the socket accept. `now` is in ns."""
         if (deadline := self.deadline) is not None and now >= deadline:
             self._pending.clear()
             self._since_request = self._unconfirmed = Volume()
@@ -126,7 +126,7 @@ class MirrorLink:
 
     def _send_batch(self) -> bool:
         records, nbytes = [], 0
-        for record in self._backlog:
+        for record in self._queue:
             records.append(record)
             nbytes += len(record)
             if len(records) >= BATCH.records or nbytes >= BATCH.nbytes:
@@ -135,15 +135,15 @@ class MirrorLink:
         covered = self._since_request.plus(batch)
         confirm = covered.reaches(CONFIRM_EVERY)
         header = Header(
-            Kind.MIRROR, self._session, self._term, sequence=self._sequence, flags=FLAG * confirm, length=nbytes
+            Kind.FEED, self._session, self._term, sequence=self._sequence, flags=FLAG * confirm, length=nbytes
         )
         try:
             self.socket.send_multipart(pack_message(header, b"".join(records), self._version), zmq.NOBLOCK)
         except zmq.Again:
             return False
         for _ in records:
-            self._backlog.popleft()
-        self._backlog_bytes -= nbytes
+            self._queue.popleft()
+        self._queue_bytes -= nbytes
         self._unconfirmed = self._unconfirmed.plus(batch)
         self._since_request = Volume() if confirm else covered
         if confirm:

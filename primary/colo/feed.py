@@ -1,4 +1,4 @@
-"""The mirror thread: sends the packet mirror to the secondary, and releases the output that it acknowledges.
+"""The feed thread: sends the packet feed to the secondary, and releases the output that it acknowledges.
 
 It does not depend on the epoch loop, which may be in a pause. It parses no packet.
 """
@@ -16,28 +16,24 @@ from functools import partial
 
 import zmq
 
-from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
+from checkpointd.devices.net.packet_feed import MAX_RECORD, FeedRecord, RecordKind, decode_records
 from checkpointd.primary.colo.pending_output import Releases, WaitingFrame, WaitingFrames
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import BUG_HINT, CheckpointdError
 from checkpointd.util.wake import Wake
-from checkpointd.wire.mirror_client import BATCH, MirrorLink
+from checkpointd.wire.feed_client import BATCH, FeedLink
 
 log = logging.getLogger(__name__)
 
 
-class MirrorThread:
+class FeedThread:
     """Serves one attempt at COLO, within one session. The methods are for the epoch loop."""
 
     def __init__(
-        self,
-        records: socket.socket,
-        connect: Callable[[], MirrorLink],
-        release: Callable[[int, int], None],
-        clock: Clock,
+        self, records: socket.socket, connect: Callable[[], FeedLink], release: Callable[[int, int], None], clock: Clock
     ) -> None:
-        """`records`: from OutputBuffer.open_mirror(); close() closes it. `connect` is called on the thread. `release`:
+        """`records`: from OutputBuffer.open_feed(); close() closes it. `connect` is called on the thread. `release`:
         OutputBuffer.release_frames().
         """
         self.oldest: WaitingFrame | None = None  # see WaitingFrames; it may predate the last call of checkpoint()
@@ -48,10 +44,10 @@ class MirrorThread:
         self._clock = clock
         self._frames = WaitingFrames()
         self._buffer = memoryview(bytearray(MAX_RECORD))
-        self._posted: deque[Callable[[MirrorLink], None]] = deque()
+        self._posted: deque[Callable[[FeedLink], None]] = deque()
         self._wake = Wake()
         self._closing = False
-        self._thread = threading.Thread(target=self._run, name="mirror", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="feed", daemon=True)
         self._thread.start()
 
     @property
@@ -75,14 +71,14 @@ class MirrorThread:
         self._wake.close()
         self._records.close()
 
-    def _post(self, call: Callable[[MirrorLink], None]) -> None:
+    def _post(self, call: Callable[[FeedLink], None]) -> None:
         self._posted.append(call)
         self._wake.set()
 
-    def _on_checkpoint(self, epoch: int, closed: int, link: MirrorLink) -> None:
-        failpoints.point("primary.before-mirror-checkpoint")
+    def _on_checkpoint(self, epoch: int, closed: int, link: FeedLink) -> None:
+        failpoints.point("primary.before-feed-checkpoint")
         self._frames.checkpoint(epoch, closed)
-        link.queue(MirrorRecord(RecordKind.CHECKPOINT, 0, closed, epoch).encode())
+        link.queue(FeedRecord(RecordKind.CHECKPOINT, 0, closed, epoch).encode())
 
     def _run(self) -> None:
         try:
@@ -92,10 +88,10 @@ class MirrorThread:
         except (CheckpointdError, OSError, zmq.ZMQError) as error:
             self.error = str(error)
         except Exception as error:  # a bug in this thread must not end protection
-            log.exception("Unexpected error in the packet mirror. %s", BUG_HINT)
+            log.exception("Unexpected error in the packet feed. %s", BUG_HINT)
             self.error = repr(error)
 
-    def _serve(self, link: MirrorLink) -> None:
+    def _serve(self, link: FeedLink) -> None:
         records, wake = self._records.fileno(), self._wake.fd
         poller = zmq.Poller()
         poller.register(records, zmq.POLLIN)
@@ -119,14 +115,14 @@ class MirrorThread:
             link.flush(now)
             self.oldest = self._frames.oldest
 
-    def _release_acked(self, link: MirrorLink, now: int) -> None:
+    def _release_acked(self, link: FeedLink, now: int) -> None:
         for output_ack in link.receive():
             if self._frames.output_acked(output_ack, now):
                 failpoints.point("primary.before-early-release")
                 self._release(output_ack.output_epoch, output_ack.count)
                 failpoints.point("primary.after-early-release")
 
-    def _read_records(self, link: MirrorLink, now: int) -> bool:
+    def _read_records(self, link: FeedLink, now: int) -> bool:
         """Queue up to one batch of records. Return False at the end of the stream."""
         for _ in range(BATCH.records):
             try:
@@ -139,6 +135,6 @@ class MirrorThread:
             for record in decode_records(encoded):
                 if record.kind is RecordKind.OUTPUT:
                     self._frames.buffered(record.output_epoch, record.number, now)
-            failpoints.point("primary.before-mirror")
+            failpoints.point("primary.before-feed")
             link.queue(encoded)
         return True

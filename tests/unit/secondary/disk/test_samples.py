@@ -15,9 +15,9 @@ from checkpointd.devices.block.tracking.write_evidence import RecentWrite
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.files import UndoFile
-from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK, VolumeFingerprint
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.samples import SAMPLES_PER_DISK, VolumeSamples
 from checkpointd.secondary.disk.stored_state import recent_writes, scan_journal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DISKS_MAX, DomainInfo, HostIdentity
@@ -64,7 +64,7 @@ def test_verify_volume_restored_in_place_invalidates_the_replica(tmp_path: Path,
 
 @pytest.mark.parametrize("disks", [1, DISKS_MAX])
 def test_samples_of_a_busy_guest_include_the_last_write_and_old_ones(disks: int) -> None:
-    samples = VolumeFingerprint({str(disk): () for disk in range(disks)})
+    samples = VolumeSamples({str(disk): () for disk in range(disks)})
     for sector in range(4096):
         samples = samples.after(WriteSet([Write("0", sector * 512, 512, b"x" * 512)]))
     ages = [4095 - sample.offset // 512 for sample in samples.of("0")]
@@ -76,11 +76,11 @@ def test_samples_of_a_busy_guest_include_the_last_write_and_old_ones(disks: int)
 @pytest.mark.parametrize("changed", [0, 512, 4095, 8191, 16383])
 def test_sample_of_a_rewritten_page_changes_with_any_of_its_bytes(changed: int) -> None:
     page = bytearray(b"x" * 16384)
-    old = VolumeFingerprint({"0": ()}).after(WriteSet([Write("0", 4096, len(page), bytes(page))]))
+    old = VolumeSamples({"0": ()}).after(WriteSet([Write("0", 4096, len(page), bytes(page))]))
     page[changed] = 0
     new = old.after(WriteSet([Write("0", 4096, len(page), bytes(page))]))
     assert new.of("0") != old.of("0")
-    assert VolumeFingerprint.unpack(new.pack(), ["0"]).of("0") == new.of("0")
+    assert VolumeSamples.unpack(new.pack(), ["0"]).of("0") == new.of("0")
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -137,7 +137,7 @@ def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None
 
 
 def test_samples_get_newer_although_each_batch_rewrites_the_last_sectors() -> None:
-    samples, batches = VolumeFingerprint({"0": ()}), 400
+    samples, batches = VolumeSamples({"0": ()}), 400
     for batch in range(batches):
         sectors = [batch, *range(SIZE // 512 - 8, SIZE // 512, 2)]
         samples = samples.after(WriteSet([Write("0", each * 512, 512, b"%512d" % batch) for each in sectors]))

@@ -1,4 +1,4 @@
-"""The packet mirror: a copy of the primary VM's input and output, for the secondary (docs/design/colo.md).
+"""The packet feed: a copy of the primary VM's input and output, for the secondary (docs/design/colo.md).
 
 The output buffer writes one record for each frame to a socket (csrc/packet_ring.h). The engine adds its checkpoints,
 and sends the records to the secondary. Any record may be lost. That causes a checkpoint, never a wrong release.
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-_HEADER: Final = struct.Struct("<HHIQQ")  # struct ck_mirror_record: kind, interface, length, output epoch, number
+_HEADER: Final = struct.Struct("<HHIQQ")  # struct ck_feed_record: kind, interface, length, output epoch, number
 
 MAX_RECORD: Final = 1 << 17  # bytes; enough for a GSO frame of 64 KiB with all headers
 _SOCKET_BUFFER: Final = 8 << 20  # bytes; 60 ms at 1 Gb/s, for a reader that waits for a CPU
@@ -25,7 +25,7 @@ class RecordKind(IntEnum):
     CHECKPOINT = 3  # the checkpoint of epoch `number` has closed `output_epoch`; no data
 
 
-class MirrorRecord(NamedTuple):
+class FeedRecord(NamedTuple):
     kind: RecordKind
     interface: int  # the guest's number of the NIC, which is the same on both hosts
     output_epoch: int  # the output buffer's epoch that was open (csrc/output.h)
@@ -36,8 +36,8 @@ class MirrorRecord(NamedTuple):
         return _HEADER.pack(self.kind, self.interface, len(self.data), self.output_epoch, self.number) + self.data
 
 
-def mirror_socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return the reading and the writing end of a new packet mirror, both non-blocking. Raises OSError."""
+def feed_socket_pair() -> tuple[socket.socket, socket.socket]:
+    """Return the reading and the writing end of a new packet feed, both non-blocking. Raises OSError."""
     reading, writing = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
     try:
         writing.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SOCKET_BUFFER)
@@ -46,7 +46,7 @@ def mirror_socket_pair() -> tuple[socket.socket, socket.socket]:
     return reading, writing
 
 
-def decode_records(payload: bytes) -> Iterator[MirrorRecord]:
+def decode_records(payload: bytes) -> Iterator[FeedRecord]:
     """Yield the records of a concatenation. Raises ValueError at a truncated record or an unknown kind."""
     offset = 0
     while offset < len(payload):
@@ -57,4 +57,4 @@ def decode_records(payload: bytes) -> Iterator[MirrorRecord]:
         offset = start + length
         if offset > len(payload):
             raise ValueError("a record is truncated")
-        yield MirrorRecord(RecordKind(kind), interface, output_epoch, number, payload[start:offset])
+        yield FeedRecord(RecordKind(kind), interface, output_epoch, number, payload[start:offset])

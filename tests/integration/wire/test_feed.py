@@ -1,4 +1,4 @@
-"""The mirror connection: batches, flow control, output acks and reconnects."""
+"""The feed connection: batches, flow control, output acks and reconnects."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from collections.abc import Iterable
 
 import pytest
 
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind, decode_records
+from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind, decode_records
+from checkpointd.wire.feed_client import BATCH, QUEUE, WINDOW, WINDOW_TIMEOUT_NS, FeedLink
 from checkpointd.wire.frames import OutputAck
-from checkpointd.wire.mirror_client import BACKLOG, BATCH, WINDOW, WINDOW_TIMEOUT_NS, MirrorLink
 from checkpointd.wire.sockets import BULK, Endpoint, dealer
 from tests.support.harness.processes import until
 from tests.support.rigs.wire import LIMIT_S, SESSION, TERM, Rig
 
 
-def connect(rig: Rig, endpoint: Endpoint | None = None) -> MirrorLink:
-    link = MirrorLink(dealer(rig.peers, endpoint or rig.endpoint, rig.primary_keys.own(), BULK), SESSION, TERM, None)
+def connect(rig: Rig, endpoint: Endpoint | None = None) -> FeedLink:
+    link = FeedLink(dealer(rig.peers, endpoint or rig.endpoint, rig.primary_keys.own(), BULK), SESSION, TERM, None)
     rig.stack.callback(link.close)
     return link
 
 
-def queue(link: MirrorLink, numbers: Iterable[int], size: int = 1) -> None:
+def queue(link: FeedLink, numbers: Iterable[int], size: int = 1) -> None:
     for number in numbers:
-        link.queue(MirrorRecord(RecordKind.OUTPUT, 0, 1, number, bytes(size)).encode())
+        link.queue(FeedRecord(RecordKind.OUTPUT, 0, 1, number, bytes(size)).encode())
 
 
 def arrived(rig: Rig) -> list[int]:
     return [record.number for _, _, payload in list(rig.secondary.bulk) for record in decode_records(bytes(payload))]
 
 
-def send_until(rig: Rig, link: MirrorLink, last: int, now: int = 0) -> None:
+def send_until(rig: Rig, link: FeedLink, last: int, now: int = 0) -> None:
     def step() -> bool:
         link.receive()
         link.flush(now)
@@ -39,7 +39,7 @@ def send_until(rig: Rig, link: MirrorLink, last: int, now: int = 0) -> None:
     until(step, f"record {last}")
 
 
-def fill_window(link: MirrorLink) -> None:
+def fill_window(link: FeedLink) -> None:
     def step() -> bool:
         link.flush(0)
         return not link.wants_to_send
@@ -64,7 +64,7 @@ def test_stalled_secondary_gets_one_window_and_then_the_newest_records(rig: Rig)
     queue(link, range(2 * WINDOW.records, 10_000))
     go.set()
     send_until(rig, link, 9_999)
-    assert arrived(rig) == [*range(WINDOW.records), *range(10_000 - BACKLOG.records, 10_000)]
+    assert arrived(rig) == [*range(WINDOW.records), *range(10_000 - QUEUE.records, 10_000)]
 
 
 def test_window_lost_with_its_connection_expires(rig: Rig) -> None:
