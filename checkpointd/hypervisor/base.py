@@ -65,8 +65,8 @@ PAGE_TABLE_ENTRY = 8  # bytes
 
 @dataclass(slots=True, eq=False)
 class AllowLists:
-    """What a guest's description from etcd or from another host may select on this host. All parts of a daemon share
-    one instance, so that each later check follows an update().
+    """The settings and storage paths that a guest's description may use on this host, if it comes from etcd or from
+    another host. All parts of a daemon share one instance, so an update() applies to every later check.
     """
 
     settings: tuple[str, ...] = ()  # allow-guest-settings
@@ -90,11 +90,13 @@ class UnsafeOptions:
     output: bool  # --unsafe-output: vifs whose output cannot be buffered
     untested: bool  # --unsafe-untested-xen: a Xen release that is neither tested in the lab nor self-tested
     lists: AllowLists = DEFAULT_LISTS
-    grants: bool = False  # persistent grants; only for a sample, so there is no option
+    grants: bool = False  # persistent grants; only `check --estimate` accepts them, so there is no option
 
     @classmethod
     def of_host(cls, options: SecondaryOptions) -> UnsafeOptions:
-        """Return those of a process that acts for other hosts."""
+        """Return the options of a process that acts for other hosts, such as the agent. They have the secondary's allow
+        lists and its --unsafe-untested-xen, and accept neither unsafe disks nor unsafe output.
+        """
         lists = AllowLists(options.allow_guest_settings or (), options.storage_paths)
         return cls(disk=False, output=False, untested=options.unsafe_untested_xen, lists=lists)
 
@@ -139,7 +141,9 @@ class EngineSupervisor(Protocol):
         ...
 
     def hand_over(self, message: Invalidate | End) -> None:
-        """Take over the engine's unacknowledged final message, and retransmit it for a while after Domain.close()."""
+        """Pass the engine's unacknowledged final message to the supervisor, which retransmits it to the secondary for a
+        while after Domain.close().
+        """
         ...
 
     def report_failure(self) -> None:
@@ -150,7 +154,9 @@ class EngineSupervisor(Protocol):
 
 
 class NullSupervisor:
-    """No supervisor. Sufficient where the secondary can query the guest's host for an attached engine."""
+    """An EngineSupervisor that does nothing. It suffices for embedded guests, whose secondary queries the guest's host
+    process to detect a dead engine.
+    """
 
     def set_peer(self, contact: PeerEndpoint) -> None: ...
 
@@ -185,8 +191,8 @@ class Disks(Protocol):
         ...
 
     def watch(self) -> None:
-        """Log every write from now on. The write log must have been started. On return, all unlogged writes have
-        completed, so read() includes them, and the write log has recorded their regions. A running copy() continues.
+        """Start to log every write of the guest. Call WriteLog.start() first. On return, all earlier, unlogged writes
+        have completed, so read() includes them, and the write log has marked their regions. A running copy() continues.
         Raises HypervisorError.
         """
         ...
@@ -198,7 +204,9 @@ class Disks(Protocol):
         ...
 
     def data_regions(self, disk: int, first: int, count: int) -> bytes:
-        """Return sparse.data_regions() for `count` regions of a disk. Thread-safe; blocks on I/O. Raises OSError."""
+        """Return a byte for each of `count` regions of a disk, from `first` on: 0 if it is known to read as zeros, and
+        1 if it may have data. Thread-safe; blocks on I/O. Raises OSError.
+        """
         ...
 
     def read(self, disk: int, region: int) -> bytes:
@@ -212,10 +220,10 @@ class Disks(Protocol):
         ...
 
     def io_error(self) -> Problem | None:
-        """Return the error of a volume. Never blocks. Raises HypervisorError.
+        """Return an I/O error of one of the guest's volumes, or None. Never blocks. Raises HypervisorError.
 
-        Unless `retries_errors`, the guest may have received it. The result then covers every error before this call,
-        outside a resync, and lasts until WriteLog.clear_failed(), even across engines.
+        If `retries_errors` is false, the guest may have received the error. Every error before this call is then
+        reported, except during a resync. It is reported until WriteLog.clear_failed(), even to a later engine.
         """
         ...
 
@@ -261,7 +269,9 @@ class Domain(Protocol):
         ...
 
     def mapping_limit(self, wanted: int | None) -> int:
-        """Return how many bytes of the guest the engine may keep mapped. `wanted`: None selects the default."""
+        """Return how many bytes of the guest's memory the engine may keep mapped. `wanted`: the configured limit in
+        bytes; None selects the backend's default.
+        """
         ...
 
     @property
@@ -302,8 +312,8 @@ class Domain(Protocol):
         ...
 
     def device_model_evidence(self) -> Evidence:
-        """Return a failure once ended() has found that the guest has lost its device model, which also sets `problem`.
-        No epoch is captured afterwards. Thread-safe; never blocks.
+        """Return the fitness of the guest's device model. It is failed once ended() has detected the loss of the device
+        model; `problem` is then set too, and no further epoch is captured. Thread-safe; never blocks.
         """
         ...
 
@@ -314,8 +324,8 @@ class Domain(Protocol):
         ...
 
     def device_model_warning(self) -> Problem | None:
-        """Return how the guest's device model endangers this host, or has failed an audit. Thread-safe; never
-        blocks.
+        """Return a warning if the guest's device model uses too much of this host's memory, or if a light epoch has
+        failed its audit; otherwise None. Thread-safe; never blocks.
         """
         ...
 
@@ -352,8 +362,8 @@ class Domain(Protocol):
         ...
 
     def isolate(self) -> None:
-        """Pause a guest that is handed over, unless it is paused, and take it off the network once its released output
-        has left. Both last until unpause(), even if this process dies. Raises HypervisorError.
+        """Pause the guest for a handover, unless it is already paused, and disconnect it from the network once its
+        released output has left. Both last until unpause(), even if this process dies. Raises HypervisorError.
         """
         ...
 
@@ -369,12 +379,12 @@ class BlockedOutput:
     uuid: str
     name: str
     domid: int
-    options: str  # select the guest for `checkpointd primary`
+    options: str  # the command line options that select the guest for `checkpointd primary`
 
 
 class Backend(Protocol):
-    """The module backend.py of each backend: the operations that need no connection to the hypervisor. It loads no
-    compiled code until a function needs it.
+    """The interface of each backend's module backend.py, which has the operations that need no connection to the
+    hypervisor. The module loads no compiled code until a function needs it.
     """
 
     def is_available(self) -> bool:
@@ -386,17 +396,17 @@ class Backend(Protocol):
         ...
 
     def connect(self, run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:
-        """Raises HypervisorError."""
+        """Connect to this host's hypervisor. `namespace` applies only to embedded guests. Raises HypervisorError."""
         ...
 
     def blocked_outputs(self, run_dir: Path, served: Container[str]) -> Iterator[BlockedOutput]:
-        """`served`: the UUIDs of the guests that have a primary, which are skipped."""
+        """Yield the guests whose engine has exited and left their output blocked. Guests whose UUID is in `served` have
+        a primary, and are skipped.
+        """
         ...
 
     def recover(self, run_dir: Path, guest: str, output: Output, *, force: bool) -> None:
-        """Undo what a dead engine has left of a guest, and report each step (`checkpointd recover`).
-        `guest`: its name, domain ID or UUID. Raises DomainBusyError, HypervisorError and UsageError.
-        """
+        """Undo a dead engine's changes to a guest, such as a suspend, and report each step (`checkpointd recover`)."""
         ...
 
 
@@ -422,8 +432,8 @@ class Hypervisor(Protocol):
 
     @property
     def process_fence(self) -> Callable[[HostIdentity], Fence] | None:
-        """The fence factory if the guest's host is a local process (embedded). None if the host is a machine (Xen),
-        which only the operator's fence command can power off.
+        """The function that creates a Fence for a guest's host, if that host is a local process (embedded). None if it
+        is a machine (Xen), which only the operator's fence command can power off.
         """
         ...
 
@@ -448,7 +458,9 @@ class Hypervisor(Protocol):
         ...
 
     def open_volumes(self, info: DomainInfo) -> AbstractContextManager[dict[str, OpenVolume]]:
-        """Provide the volume that a running guest has open for each of `info.disks`. Raises HypervisorError."""
+        """Return a context manager that yields, by disk name, the volumes that a running guest has open. Raises
+        HypervisorError.
+        """
         ...
 
     # ------------------------------------------------------------ local guests
@@ -471,7 +483,7 @@ class Hypervisor(Protocol):
         ...
 
     def check_release(self) -> CheckResult:
-        """Report the evidence that the backend works on this host's hypervisor. May run a self-test."""
+        """Report whether the backend is known to work on this host's hypervisor release. May run a self-test."""
         ...
 
     def inspect(self, info: DomainInfo, interval_ns: int) -> DomainFacts:
@@ -494,9 +506,9 @@ class Hypervisor(Protocol):
         ...
 
     def keep_shutdown_actions(self, uuid: str) -> None:
-        """Ensure that the guest is still restarted or destroyed at its shutdown after this process has attached to it
-        and has exited or died. Call this before attach() or after detaching. Does nothing if the guest has
-        no domain. Raises HypervisorError.
+        """Ensure that the guest's configured shutdown action (restart or destroy) is still applied once this process,
+        its engine, has exited or died. Call this before attach() or after detaching. Does nothing if the guest has no
+        domain. Raises HypervisorError.
         """
         ...
 
@@ -544,8 +556,8 @@ class Hypervisor(Protocol):
         ...
 
     def report_disk_sizes(self, info: DomainInfo) -> None:
-        """Notify a running guest that its disks may have grown. `info`: from find(), after they have. Idempotent.
-        Raises HypervisorError.
+        """Notify a running guest that its disks may have grown. `info` must come from a find() after the resize.
+        Idempotent. Raises HypervisorError.
         """
         ...
 
@@ -560,20 +572,22 @@ class Hypervisor(Protocol):
     ) -> Conversion:
         """Return what `protect --restart` would change. Changes nothing. Raises as redefine() does.
 
-        `info`: from with_requirements(). `cpus`: of the other hosts. `restart`: the running domain cannot be protected.
+        `info`: from with_requirements(). `cpus`: the CPU policies of the other hosts. `restart`: the running domain
+        cannot be protected as it is. `virtio`: also convert it to a virtio guest.
         """
         ...
 
     def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
-        """Apply a result of plan_conversion(), and return the path of the former file, if it has changed. A guest that
-        does not come up is booted as it was. `timeout`: s for its shutdown, and again for its boot. Raises
-        HypervisorError and StateError, whose message has the guest's state.
+        """Apply a result of plan_conversion(): restart the guest if necessary, and rewrite its configuration file.
+        Returns the path of the old file's backup, or "" if the file is unchanged. A guest that does not come up is
+        booted with its old configuration. `timeout`: s for its boot. Raises HypervisorError and StateError, whose
+        message gives the guest's state.
         """
         ...
 
     def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
-        """Return by UUID how this host's configuration files differ from these definitions. Starts a process for each
-        file that has changed since the last call. Raises nothing.
+        """Return a problem, by UUID, for each of `guests` whose configuration file on this host differs from its
+        definition. Starts a process for each file that has changed since the last call. Raises nothing.
         """
         ...
 
@@ -582,7 +596,9 @@ class Hypervisor(Protocol):
         ...
 
     def crash_if_device_model_lost(self, uuid: str) -> None:
-        """End the guest's domain with the reason CRASH if `device_model_lost` is still true. Raises HypervisorError."""
+        """End the guest's domain with the reason CRASH, if it is still running without its device model. Raises
+        HypervisorError.
+        """
         ...
 
     def pause(self, info: DomainInfo) -> None:
@@ -615,7 +631,7 @@ class Hypervisor(Protocol):
 
     @property
     def drills(self) -> DrillBackend:
-        """Creates the copies for `checkpointd drill`."""
+        """The backend that creates the isolated copies of replicas for `checkpointd drill`."""
         ...
 
     def require_secondary_host(self) -> None:
@@ -625,20 +641,23 @@ class Hypervisor(Protocol):
         ...
 
     def adopt_orphans(self, failover_log: FailoverLog) -> Mapping[str, MapPages]:
-        """Destroy the secondary VMs that earlier secondary processes have left, and return by UUID how to retain the
-        memory of their replicas. The caller must call each, or that memory is not freed. The domain of an unfinished
-        failover is left to Restorer.resume(). Call this before any guest has a Restorer. Logs errors.
+        """Destroy the secondary VMs that earlier secondary processes have left, and find the memory of their replicas.
+        Returns, by UUID, a function that retains that memory for reuse. The caller must call each function, or the
+        memory is never freed.
+
+        The domain of an unfinished failover is left to Restorer.resume(). Call this before any guest has a Restorer.
+        Logs errors.
         """
         ...
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
-        """Add `cpu` and `emulator` to a result of find(), as attach() does. May start a process. Raises
-        HypervisorError.
+        """Return a result of find() with what a standby must provide for the guest: its CPU policy (`cpu`) and its QEMU
+        version (`emulator`). attach() adds the same. May start a process. Raises HypervisorError.
         """
         ...
 
     def capacity(self) -> Capacity:
-        """Measure this host, without blocking. Thread-safe. Raises HypervisorError."""
+        """Return this host's free memory and CPU policy. Thread-safe; never blocks. Raises HypervisorError."""
         ...
 
     def emulator_version(self, config: str) -> str:
@@ -662,8 +681,8 @@ class Hypervisor(Protocol):
         ...
 
     def require_allowed(self, info: DomainInfo, *, resolve: bool = True) -> None:
-        """Raise HypervisorError if the guest names a program or a path outside the AllowLists. `resolve`: also check
-        what its paths lead to, which may block on file systems.
+        """Raise HypervisorError if the guest names a program or a path outside the AllowLists. `resolve`: also resolve
+        its paths and check their targets, which may block on file systems.
         """
         ...
 
@@ -682,8 +701,9 @@ class Hypervisor(Protocol):
         ...
 
     def retain_memory(self, info: DomainInfo, cancelled: Callable[[], bool]) -> RetainedMemory:
-        """Take a read-only reference to the memory of one of domains(), which does not affect the domain. May take a
-        second per GiB. Once `cancelled`, returns the pages so far. Raises HypervisorError and OSError.
+        """Take a read-only reference to a domain's memory, so that its pages outlast the domain and a replica can reuse
+        them. The domain is not affected. May take a second per GiB. Once `cancelled()` is true, returns only the pages
+        retained so far. Raises HypervisorError and OSError.
         """
         ...
 
@@ -709,16 +729,16 @@ class ReplicaMemory(Protocol):
 
     @property
     def address(self) -> int:
-        """Pfn p is at `address` + p * PAGE_SIZE in this process. It never changes."""
+        """The start of the memory in this process, which never changes. Pfn p is at `address` + p * PAGE_SIZE."""
         ...
 
     @property
     def lock(self) -> threading.RLock:
-        """Acks wait for it, so other threads hold it for milliseconds at most."""
+        """The lock that protects the pages. Acks wait for it, so other threads may hold it only for milliseconds."""
         ...
 
     def reserve(self, extent: int) -> None:
-        """Allocate the pages from pfn `extent` * EXTENT_PAGES, which are not reserved, and make them zero. Raises
+        """Allocate and zero an extent that is not reserved yet. It starts at pfn `extent` * EXTENT_PAGES. Raises
         HypervisorError and OSError, and may then be retried.
         """
         ...
@@ -734,7 +754,9 @@ class ReplicaMemory(Protocol):
         ...
 
     def leave(self) -> None:
-        """Have close() leave the pages for adopt_orphans(), if possible. May block. Never raises."""
+        """Make close() keep the pages, if possible, so that the next secondary process can reuse them
+        (adopt_orphans()). May block. Never raises.
+        """
         ...
 
     def close(self) -> None:
@@ -749,24 +771,27 @@ class RetainedMemory(Protocol):
 
     @property
     def size(self) -> int:
-        """Its bytes, before move_to()."""
+        """The size of the retained pages in bytes, before move_to() is called."""
         ...
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[Sequence[range]]:
-        """Move the pages into a new `memory` of `nr_pfns` pages, with at most one extent allocated twice. Never changes
-        a domain that still exists. Each step yields the pfns that it has filled, as ranges within one extent each.
-        Those extents are then reserved, and their other pages are zero. The caller may stop after any step.
+        """Move the pages into a new `memory` of `nr_pfns` pages, in steps, so that at most one extent is allocated in
+        both places. Never changes a domain that still exists. Each step yields the pfns that it has filled, as ranges
+        within one extent each. Those extents are then reserved, and their other pages are zero. The caller may stop
+        after any step.
 
         Raises HypervisorError and OSError, after which `memory` must be closed.
         """
         ...
 
     def is_destroyed(self) -> bool:
-        """As in ReplicaMemory. False if the pages were retained in order to outlast their domain."""
+        """Return whether an operator has destroyed the domain that has the pages. Always False for pages that were
+        retained in order to outlast their domain.
+        """
         ...
 
     def leave(self) -> None:
-        """As in ReplicaMemory."""
+        """Make close() keep the pages, if possible, so that the next secondary process can reuse them."""
         ...
 
     def close(self) -> None:
@@ -774,7 +799,7 @@ class RetainedMemory(Protocol):
         ...
 
 
-# Like Hypervisor.retain_memory(), with its `cancelled`.
+# A function that retains the memory of one guest. Its argument is `cancelled`, as for Hypervisor.retain_memory().
 MapPages: TypeAlias = Callable[[Callable[[], bool]], RetainedMemory]
 
 
@@ -796,7 +821,7 @@ class ReplicaView(Protocol):
 
     @property
     def address(self) -> int:
-        """See ReplicaMemory."""
+        """The start of the replica's memory in this process. Pfn p is at `address` + p * PAGE_SIZE."""
         ...
 
     @property
@@ -824,14 +849,16 @@ class SecondaryVm(Protocol):
         """Reset the VM to the replica's last committed epoch, let it run, and return that epoch. The first call builds
         the VM. Drops the disk overlay while no I/O is in flight, and discards all earlier input and output.
 
-        Follows the replica with `changed`. Commits continue meanwhile and wait for `lock`, so hold it only briefly.
-        Raises HypervisorError, StateError and OSError, after which only close() is called.
+        Uses `replica.changed` to track the pages that commits change. Commits continue during this call and wait for
+        `replica.lock`, so hold it only briefly. Raises HypervisorError, StateError and OSError, after which only
+        close() is called.
         """
         ...
 
     def fileno(self) -> int:
-        """Return a descriptor that is readable while there is output, and when `ready` or ended() may have changed.
-        receive() resets it. It is the same from the first rollback's return on, and is not polled during a rollback.
+        """Return a descriptor that is readable while the VM has output, and when `ready` or ended() may have changed.
+        receive() resets it. The descriptor stays the same once the first rollback has returned. It is not polled during
+        a rollback.
         """
         ...
 
@@ -865,20 +892,22 @@ class SecondaryVm(Protocol):
         ...
 
     def drain(self) -> None:
-        """Pause the VM, and wait until its disk I/O has reached the overlay. Nothing else does until promote().
-        Idempotent. Raises HypervisorError, also if the VM has ended.
+        """Pause the VM, and wait until its disk I/O has reached the overlay. Nothing further is written to the overlay
+        until promote(). Idempotent. Raises HypervisorError, also if the VM has ended.
         """
         ...
 
     def promote(self, info: DomainInfo) -> DomainInfo:
-        """Make the drained VM the guest, like Restorer.start(): on the network, and on the volumes, into which the
-        overlay has been merged. Stores FINISHED in the failover log before the VM can run there, and before that SEALED
-        if Restorer.resume() can finish the promotion. Raises HypervisorError; may be retried unless ended().
+        """Continue the drained VM as the guest: connect it to the network and to the volumes, into which the overlay
+        has been merged. Returns the description of its domain. Raises HypervisorError; may be retried unless ended().
+
+        Stores the phase FINISHED in the failover log before the VM can run as the guest. If Restorer.resume() could
+        finish an interrupted promotion, stores SEALED before that.
         """
         ...
 
     def close(self) -> None:
-        """Destroy the VM unless it has been promoted, and stop following the replica. Idempotent. Logs errors."""
+        """Destroy the VM unless it was promoted, and stop tracking the replica's changes. Idempotent. Logs errors."""
         ...
 
 
@@ -912,17 +941,19 @@ class Restorer(Protocol):
         ...
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
-        """Set the description of the replica's epoch, after a later session's first commit. `nr_pfns` is unchanged.
-        Never blocks or fails. If the domain does not suit the description, prepare() or start() replaces it.
+        """Update the guest's description for an existing replica, after the first commit of a later session. `nr_pfns`
+        is unchanged. Never blocks or fails. If the replica's domain no longer matches the description, prepare() or
+        start() replaces the domain.
         """
         ...
 
     def prepare(self, replica: ReplicaView) -> Problem | None:
-        """Verify what start() needs, and begin to repair it: a domain that was destroyed, or that a closed secondary VM
-        had replaced. Called about once a second while the memory is open, also before the first commit, but not during
-        a promotion. Acks wait for this call, so slow work needs another thread. Failures are for problem().
+        """Check that start() has what it needs, and begin any repair, such as replacing a domain that was destroyed or
+        that a closed secondary VM had displaced. Called about once a second while the memory is open, also before the
+        first commit, but not during a promotion. Acks wait for this call, so slow work needs another thread.
 
-        Returns a problem only if the pages can no longer be trusted. The secondary then drops the replica.
+        Returns a problem only if the pages can no longer be trusted. The secondary then drops the replica. Other
+        failures are reported by problem().
         """
         ...
 
@@ -931,14 +962,15 @@ class Restorer(Protocol):
         call. `overlay`: None if the guest has no disks. Raises HypervisorError.
 
         The VM replaces the replica's domain: its first rollback moves the pages to this process's memory, where they
-        stay until it is closed. No other method affects it. Close it before start(), purge() and the memory.
+        stay until it is closed. No other method of the Restorer affects the VM. Close it before calling start() or
+        purge(), and before closing the memory.
         """
         ...
 
     def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
         """Start the guest in the replica's memory, in the term of `info`, and describe its domain. Unpopulated pages
         may still be reserved. Raises HypervisorError, and StateError if the replica is incomplete. The populated pages
-        are then unchanged, and the call may be retried. After a success, the memory is only closed.
+        are then unchanged, and the call may be retried. After a success, the caller may only close the memory.
         """
         ...
 

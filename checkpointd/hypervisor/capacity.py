@@ -27,8 +27,9 @@ _UNPOPULATED_PAGE: Final = 64 + 8 + 8
 
 @cache
 def pvh_mapping_cost(kernel_config: Path) -> int:
-    """Return Capacity.mapping_cost of a PVH dom0, which needs a separate pfn for each mapped page. Linux balloons
-    a page out for it, unless it can use an unpopulated range (drivers/xen/unpopulated-alloc.c).
+    """Return how many bytes of a PVH dom0's memory one mapped guest page costs (Capacity.mapping_cost). Each mapped
+    page needs a pfn of dom0. Linux balloons a whole page out to get one, unless it is configured to use an unpopulated
+    range (drivers/xen/unpopulated-alloc.c).
     """
     with suppress(OSError):
         if b"CONFIG_XEN_UNPOPULATED_ALLOC=y" in kernel_config.read_bytes().splitlines():

@@ -33,7 +33,7 @@ class EngineFacts:
 
 @dataclass(frozen=True, slots=True)
 class DomainFacts:
-    """The guest on its own host, with the results of the backend's own checks."""
+    """The state of a guest on the host that runs it, with the results of the backend's checks of it."""
 
     info: DomainInfo
     state: str  # "running", "paused", "suspended", "ended", "crashed"

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class CopySpec:
-    """What a copy is built from, apart from its epoch."""
+    """The description and the disks from which a drill's copy is built. Its pages and CPU state are passed later."""
 
     info: DomainInfo
     static_records: bytes
-    pages: int  # that the replica has populated when the drill starts
+    pages: int  # the number of populated pages in the replica when the drill starts
     # The copy's disks; None: the guest has none. Their content is final only from DrillCopy.start() on, so nothing may
     # cache an earlier read. The secondary unblocks the overlay before DrillCopy.close(), and closes it afterwards.
     overlay: DiskOverlay | None
@@ -40,7 +40,7 @@ class EpochState:
 
 @dataclass(frozen=True, slots=True)
 class ProbeAccess:
-    """How another process of this host reaches the copy, until that is closed."""
+    """The network namespace and the environment with which a probe reaches a drill's copy, until the copy is closed."""
 
     namespace: str = ""  # path of the network namespace to enter, e.g. below /proc; "": the host's
     environment: Mapping[str, str] = field(default_factory=dict)  # variables for the probe
@@ -50,8 +50,9 @@ class DrillCopy(Protocol):
     """A copy of a guest that is never promoted. It reaches neither the network nor the volumes, also after this process
     has died. It shares no name, UUID or device with the guest, so a failover may run while it exists.
 
-    One thread calls the methods, in this order, and any thread may call interrupt(). All but the last three may block,
-    and raise CheckpointdError and OSError. Only close() follows an error.
+    One thread calls the methods, in the order of their definitions, and any thread may call interrupt(). Those from
+    create() to probe_access() may block, and raise CheckpointdError and OSError. After an error, only close() is
+    called.
     """
 
     def create(self) -> None:
@@ -59,8 +60,8 @@ class DrillCopy(Protocol):
         ...
 
     def write(self, pfns: Sequence[int], data: bytes) -> None:
-        """Populate and write these pages: ascending, at most 512, with 4096 bytes of `data` each. Every populated page
-        is passed, also one of zeros. A later call may repeat a page.
+        """Populate pages of the copy, and write `data` to them, 4096 bytes each. `pfns`: ascending, at most 512. The
+        caller passes every populated page, even if it is all zero. A later call may repeat a page.
         """
         ...
 
@@ -94,10 +95,10 @@ class DrillCopy(Protocol):
 
 
 class DrillBackend(Protocol):
-    """Creates the copies of one host (Hypervisor.drills). Thread-safe."""
+    """Creates the isolated copies of replicas for the drills on one host (Hypervisor.drills). Thread-safe."""
 
     def copy(self, spec: CopySpec) -> DrillCopy:
-        """Return a copy, of which nothing exists yet. Never blocks. Raises UnsupportedGuestError."""
+        """Return a DrillCopy, which allocates nothing until create(). Never blocks. Raises UnsupportedGuestError."""
         ...
 
     def remove_orphans(self) -> None:

@@ -28,6 +28,8 @@ def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: UnsafeO
 
 
 def blocked_outputs(run_dir: Path, served: Container[str] = ()) -> list[BlockedOutput]:
-    """Return Backend.blocked_outputs() of each backend that has used `run_dir`."""
+    """Return the guests whose engine has exited and left their output blocked, for each backend that has used
+    `run_dir`. Guests whose UUID is in `served` are skipped.
+    """
     used = (choose_backend(name) for name in BACKENDS if (run_dir / name).is_dir())
     return [guest for backend in used for guest in backend.blocked_outputs(run_dir, served)]

@@ -1,4 +1,4 @@
-"""Guest memory in a file of this host's kernel; on Xen, in dom0."""
+"""Keeps a replica's memory in a memory file of this host's kernel; on Xen, of dom0."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ class LocalMemory:
     """
 
     def __init__(self, name: str, nr_pfns: int, fd: int | None = None) -> None:
-        """`name` appears in /proc/PID/maps. `fd`: an empty file to take in place of the memfd. Raises NoSpaceError."""
+        """Create and map a file of `nr_pfns` pages. `name` appears in /proc/PID/maps. `fd`: an empty file to use
+        instead of a new memfd; this object closes it. Raises NoSpaceError.
+        """
         self.lock = threading.RLock()
         self._nr_pfns = nr_pfns
         self.fd = -1
@@ -35,8 +37,8 @@ class LocalMemory:
         self.address = native.address_of(self._map)
 
     def replace_file(self, fd: int) -> None:
-        """Use another file of the same size, at the same address and descriptor. The caller closes `fd`. Raises
-        OSError.
+        """Replace the memory file with the file `fd`, which has the same size. `address` and `self.fd` keep their
+        values. The caller closes `fd`. Raises OSError.
         """
         os.dup2(fd, self.fd, inheritable=False)
         native.map_file(self.address, len(self._map), self.fd)
@@ -60,7 +62,7 @@ class LocalMemory:
         return False
 
     def leave(self) -> None:
-        """Do nothing: a memfd ends with its process."""
+        """Do nothing: a memfd is freed when its process exits, so its pages cannot be left for the next secondary."""
 
     def close(self) -> None:
         if not self._map.closed:

@@ -42,7 +42,7 @@ def locate(
 
 
 def locate_guest(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainKey:
-    """locate() the guest that the options of a primary select."""
+    """Return the domain ID or the UUID of the guest that a primary's options select. Raises as locate() does."""
     if options.guest is None:
         return DomainKey(options.domid, options.uuid)
     return locate(options.guest, hypervisor.domains, lambda: hypervisor.records(options.state_dir).records())

@@ -17,7 +17,7 @@ def is_available() -> bool:
 
 
 def check_privilege() -> Iterator[CheckResult]:
-    """Any user can run embedded guests."""
+    """Yield no results, because any user can run embedded guests."""
     yield from ()
 
 

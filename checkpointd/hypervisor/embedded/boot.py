@@ -35,7 +35,9 @@ DISK_MAX = 8 << 40  # bytes; the input log counts the blocks in 32 bits
 
 @dataclass(frozen=True, slots=True)
 class BootConfig:
-    """The configuration of a guest. Without `domid` it gets the first free one from `next_domid`."""
+    """The configuration with which an embedded guest boots. If `domid` is None, it gets the first free domid from
+    `next_domid` on.
+    """
 
     namespace: str  # directory of the namespace
     program: str
@@ -120,7 +122,9 @@ def build(guest: BootConfig) -> GuestHost:
 
 
 def _require_alone(domain_dir: DomainDir, uuid: str) -> None:
-    """Claim the guest, or raise OwnershipError. A domain is published only later, so two boots need the claim."""
+    """Lock the guest's UUID, and raise OwnershipError if another process has that lock or a domain with that UUID. The
+    lock excludes a concurrent boot, whose domain is not published yet.
+    """
     claimed = domain_dir.claim_guest(uuid)
     others = [other.domid for other in read_domains(domain_dir.directory.parent) if other.uuid == uuid]
     if others or not claimed:
@@ -172,7 +176,9 @@ def run(guest: BootConfig) -> EndReason:
 
 
 def run_host(host: GuestHost, guest: BootConfig, started: Callable[[], None]) -> EndReason:
-    """Like run(), for an existing host. Calls `started` once the guest runs. `guest` is used for a reboot."""
+    """Start the guest of an existing host, run it until it ends, and close the host. Calls `started` once the guest
+    runs. If the guest reboots, this process calls exec to boot it again with the configuration `guest`.
+    """
     info = host.info
     try:
         host.start()

@@ -52,7 +52,9 @@ _VOLUME = "the guest's disk file"  # for messages
 
 
 def tracker_of(info: DomainInfo, era_file: Path, volume: Path) -> Tracker:
-    """Return the change tracking of a running guest's disk, whose host writes this era map."""
+    """Return the Tracker for a running guest's disk. It reads the era map `era_file`, in which the guest's host process
+    records when each region was written.
+    """
     return Tracker(
         ChangeLog.of(era_file),
         era_file,
@@ -143,7 +145,9 @@ class EmbeddedOutput:
     """
 
     def __init__(self, client: Any, send: Callable[[Message, Sequence[int]], Message]) -> None:
-        """`send` sends a request with descriptors to the guest's host."""
+        """Wrap the native `client` of an attached domain. `send` sends a request, with descriptors, to the guest's
+        host.
+        """
         self._client = client
         self._request = send
         self._feed: socket.socket | None = None  # the writing end, which the guest's host shares
@@ -315,7 +319,9 @@ class EmbeddedDomain:
         return []
 
     def mapping_limit(self, wanted: int | None) -> int:
-        """The mapper itself enforces the limit of what one process can map."""
+        """Return `wanted` bytes, or by default the size of the guest. The native code that maps the pages enforces the
+        limit of what one process can map.
+        """
         return max(self.info.nr_pfns, EXTENT_PAGES) * PAGE_SIZE if wanted is None else wanted
 
     @property
@@ -385,7 +391,9 @@ class EmbeddedDomain:
         return self.ended() is None
 
     def fileno(self) -> int:
-        """Return the connection to the host. Between requests it becomes readable only when the host hangs up."""
+        """Return the descriptor of the connection to the guest's host process. Between requests, it becomes readable
+        only when the host closes the connection.
+        """
         return self._connection.fileno()
 
     def pause(self) -> None:

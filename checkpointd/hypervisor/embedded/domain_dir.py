@@ -39,7 +39,7 @@ def namespace_directory(namespace: str, run_dir: Path | None = None) -> Path:
 @codec.serializable
 @dataclass(frozen=True, slots=True)
 class LastDomain:
-    """The process that has last begun to build a domain of a guest in a namespace, and how that domain has ended."""
+    """The record of a guest's last domain in a namespace: the process that began to build it, and how it ended."""
 
     host: HostIdentity
     end: EndReason | None = None  # None: it has not ended, or the process was killed
@@ -96,7 +96,9 @@ class DomainDir:
         raise DomainBusyError(f"No domid from {first} to {DOMID_MAX} is free in {namespace}. Stop a guest.")
 
     def claim_guest(self, uuid: str) -> bool:
-        """Claim a guest until close(). Returns False if another host has claimed it. Raises StateError and OSError."""
+        """Lock the guest's UUID in this namespace until close(). Returns False if another host process has the lock.
+        Raises StateError and OSError.
+        """
         if (lock := _try_lock(self.directory.parent / f"{uuid}.lock")) is not None:
             self._locks.append(lock)
         return lock is not None
@@ -116,13 +118,17 @@ class DomainDir:
         temporary.rename(self.domain_json)
 
     def record(self, uuid: str, end: EndReason | None = None) -> None:
-        """Record that this process builds a domain of the guest, or why that domain has ended. Raises OSError."""
+        """Write the guest's LastDomain file, with this process as its host. `end`: why the domain has ended; None while
+        it is being built or runs. Raises OSError.
+        """
         temporary = self.directory / "last.new"
         temporary.write_bytes(codec.dumps(LastDomain(self.identity(), end)))
         temporary.rename(last_domain_file(self.directory.parent, uuid))
 
     def keep_input_log(self, uuid: str) -> None:
-        """Give the input log a name that later domains with this domid do not take. Raises OSError."""
+        """Hard-link the input log as UUID.TIME.inputs, so that it outlasts later domains with this domid. Raises
+        OSError.
+        """
         os.link(self.input_log, self.directory.parent / f"{uuid}.{time.time_ns()}.inputs")
 
     def close(self) -> None:
@@ -134,7 +140,7 @@ class DomainDir:
 
 
 def _try_lock(path: Path) -> int | None:
-    """Return a descriptor that locks this file; None: another one does. Raises StateError and OSError."""
+    """Lock a file exclusively, and return its descriptor; None if it is locked already. Raises StateError, OSError."""
     lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,7 +1,7 @@
-"""The interfaces of hypervisor/drill.py for an embedded guest, and the process of its copy.
+"""Implements drills (hypervisor/drill.py) for embedded guests. Run as a program, this module is the drill's copy.
 
-The process has no domain directory, and exits with the secondary. It never binds the guest's address. For a probe, it
-serves requests at a free port of the loopback interface.
+The copy's process has no domain directory, and exits with the secondary. It never binds the guest's address. For a
+probe, it serves requests at a free port of the loopback interface.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ _PING: Final = b"checkpointd-drill 1 ping"
 
 
 class EmbeddedDrills:
-    """See DrillBackend."""
+    """Implements DrillBackend: creates the isolated copies of embedded guests for drills."""
 
     def copy(self, spec: CopySpec) -> EmbeddedCopy:
         return EmbeddedCopy(spec)
 
     def remove_orphans(self) -> None:
-        """Do nothing: a copy ends with its secondary."""
+        """Do nothing: a copy's process exits with its secondary, so no orphan can remain."""
 
 
 class EmbeddedCopy:
-    """See DrillCopy."""
+    """Implements DrillCopy: runs an isolated copy of an embedded guest in a child process."""
 
     def __init__(self, spec: CopySpec) -> None:
         self._spec = spec
@@ -74,7 +74,9 @@ class EmbeddedCopy:
                 self._written.add(pfn)
 
     def start(self, state: EpochState) -> None:
-        """The copy never reads a page that is not populated, so none is freed."""
+        """Send the epoch's state to the copy's process, which resumes from it. Unpopulated pages are not freed, because
+        the copy never reads them.
+        """
         protocol.send_parts(self._channel, {"op": "start"}, (state.context, state.devices, bytes(state.populated)))
 
     def verify(self, timeout: float) -> str:
@@ -114,7 +116,9 @@ class EmbeddedCopy:
 
 
 def _serve(guest: SecondaryGuest, channel: socket.socket, udp: socket.socket) -> None:
-    """Serve the probe and the secondary until that closes `channel`. Raises HypervisorError."""
+    """Serve the probe's datagrams on `udp` and the secondary's requests on `channel`, until the secondary closes
+    `channel`. Raises HypervisorError.
+    """
     poll = select.poll()
     for each in (channel, udp):
         poll.register(each, select.POLLIN)
@@ -139,8 +143,8 @@ def _serve(guest: SecondaryGuest, channel: socket.socket, udp: socket.socket) ->
 
 
 def main(argv: Sequence[str]) -> int:
-    """The arguments are the guest's description as JSON, and the descriptors of its memory, of the connection to the
-    secondary and of its disk, if it has one.
+    """Run a drill's copy until the secondary closes the connection. The arguments are the guest's description as JSON,
+    and the descriptors of its memory, of that connection and of its disk, if it has one.
     """
     info = codec.decode(DomainInfo, json.loads(argv[0]))
     channel, *disk = (socket.socket(fileno=int(fd)) for fd in argv[2:])

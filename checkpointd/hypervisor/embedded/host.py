@@ -35,8 +35,8 @@ from checkpointd.util.errors import BUG_HINT, ENGINE_ATTACHED_HINT, DomainBusyEr
 # The default size of the output buffer in bytes. At 1000 replies per second it lasts for minutes without an ack.
 OUTPUT_LIMIT = 16 << 20
 BIND_RETRY = 0.01  # seconds between attempts; there is no event for an address becoming free
-# Seconds that an isolated guest keeps its address for the datagrams in its output buffer. Released ones leave within a
-# millisecond, and the others never do.
+# Seconds to wait for the output buffer to empty before an isolated guest releases its address. Released datagrams
+# leave within a millisecond, and the others never do.
 DRAIN_TIMEOUT = 0.1
 DRAIN_POLL = 0.001  # seconds
 
@@ -81,7 +81,9 @@ def bind(address: str, timeout: float = 0.0) -> socket.socket:
 
 @dataclass(frozen=True, slots=True)
 class HostConfig:
-    """The guest's description and memory. The host fills in `info.host` and `info.domid`."""
+    """The description, memory and initial state from which a GuestHost builds its guest. The GuestHost fills in
+    `info.host` and `info.domid`.
+    """
 
     info: DomainInfo
     memory_fd: int  # file with the guest's RAM

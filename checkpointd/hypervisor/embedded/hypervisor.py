@@ -74,7 +74,9 @@ class EmbeddedMemory(LocalMemory):
     """The memory of a replica, with the host process that waits to run the guest in it."""
 
     def __init__(self, info: DomainInfo, path: Path) -> None:
-        """`path`: see replica_file.py."""
+        """Create the memory of a replica: the file `path` if that is on a tmpfs with enough space (replica_file.py),
+        and otherwise a memfd. Raises NoSpaceError.
+        """
         super().__init__(info.uuid, info.nr_pfns, replica_file.create(path, info.nr_pfns * PAGE_SIZE))
         self._path: Path | None = path  # None: close() keeps it
         self.info = info
@@ -82,7 +84,7 @@ class EmbeddedMemory(LocalMemory):
         self.respawn_at = 0.0  # monotonic, s
 
     def discard_incoming(self) -> None:
-        """End the waiting process, which takes a few milliseconds."""
+        """Kill the host process that waits to run the guest, if there is one. This takes a few milliseconds."""
         if self.incoming is not None:
             self.incoming.discard()
         self.incoming, self.respawn_at = None, 0.0
@@ -117,13 +119,13 @@ class EmbeddedRestorer:
         self._vm: EmbeddedSecondaryVm | None = None
 
     def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
-        """Do nothing: see check_context()."""
+        """Do nothing: any host can load an embedded guest's state, so there is no check to prepare."""
 
     def check_context(self, records: bytes) -> None:
         """Do nothing: the format of an embedded guest's state does not depend on the host."""
 
     def cancel_context_check(self) -> None:
-        """Do nothing: see check_context()."""
+        """Do nothing: start_context_check() allocates nothing for an embedded guest."""
 
     def open_memory(self, info: DomainInfo, static_records: bytes) -> EmbeddedMemory:
         self._opened = EmbeddedMemory(info, replica_file.path_of(self._hypervisor.namespace, info.uuid))
@@ -180,8 +182,9 @@ class EmbeddedRestorer:
         return self._hypervisor.find(uuid=info.uuid).domid
 
     def resume(self, left: FailoverRecord) -> int:
-        """Return the domid of the guest that an earlier secondary process has started. A domain with its UUID must be
-        that guest, because a host process that was never started exits with its creator.
+        """Return the domid of the guest that an earlier secondary process has promoted. Any domain with its UUID is
+        that guest, because a host process that still waits for the promotion exits with its secondary. Raises
+        NoCompleteCheckpointError if there is no such domain.
         """
         for info in self._hypervisor.domains():
             if info.uuid == left.uuid:
@@ -195,7 +198,9 @@ class EmbeddedRestorer:
         return None
 
     def purge(self, uuid: str) -> None:
-        """Do nothing: a failed start ends its process, and a waiting one exits with its secondary."""
+        """Do nothing, because nothing is left over: a failed start kills the guest's host process, and a waiting host
+        process exits with its secondary.
+        """
 
 
 class EmbeddedHypervisor:
@@ -274,10 +279,12 @@ class EmbeddedHypervisor:
         return EmbeddedDomain(self.find(domid=domid))
 
     def keep_shutdown_actions(self, uuid: str) -> None:
-        """Do nothing: the guest's host applies them."""
+        """Do nothing: the guest's host process handles a shutdown or a reboot itself, with or without an engine."""
 
     def written_bytes(self, info: DomainInfo) -> int:
-        """Count all writes of the guest's process. Those to other files than its disk are small."""
+        """Return the bytes that the guest's host process has written; 0 if the guest has no disk. The count includes
+        its writes to other files, which are small. Raises HypervisorError.
+        """
         if not info.disks:
             return 0
         try:
@@ -330,7 +337,7 @@ class EmbeddedHypervisor:
         return LocalGuest(end=last.end or EndReason.HOST_LOST)
 
     def report_disk_sizes(self, info: DomainInfo) -> None:
-        """See Hypervisor. An embedded guest's disk grows only at a boot."""
+        """Do nothing: an embedded guest's disk grows only at a boot."""
 
     def shut_down(self, info: DomainInfo) -> None:
         toolstack.shut_down(info)
@@ -359,7 +366,7 @@ class EmbeddedHypervisor:
             last_domain_file(self.namespace, uuid).unlink(missing_ok=True)
 
     def crash_if_device_model_lost(self, uuid: str) -> None:
-        """See Hypervisor. The device model is part of the guest's process, so it is never lost separately."""
+        """Do nothing: the device model is part of the guest's process, so it is never lost separately."""
 
     def pause(self, info: DomainInfo) -> None:
         toolstack.isolate(info)
@@ -368,8 +375,11 @@ class EmbeddedHypervisor:
         toolstack.unpause(info)
 
     def remove(self, uuid: str) -> None:
-        """See Hypervisor. A host that is hung, or waits at the start gate, is killed. One whose guest is destroyed
-        only waits for its disk: a kill would not end it, and its last write would then count as another program's.
+        """Destroy the guest, and delete the record of its end. A host process that hangs, or waits at the start gate,
+        is killed. Raises HypervisorError if it survives.
+
+        A host that has already destroyed its guest is not killed. It only waits for its disk, so a kill would not end
+        it, and its last write would then count as another program's.
         """
         hosts = {last.host} if (last := read_last_domains(self.namespace).get(uuid)) else set()
         for info in self.domains():
@@ -425,7 +435,9 @@ class EmbeddedHypervisor:
         return None
 
     def adopt_orphans(self, failover_log: FailoverLog) -> dict[str, MapPages]:
-        """See Hypervisor. An embedded secondary VM ends with its secondary."""
+        """Return, by UUID, a function that opens the replica file that an earlier secondary process has left. There are
+        no secondary VMs to destroy, because they exit with their secondary.
+        """
 
         def opener(path: Path) -> MapPages:
             return lambda cancelled: OrphanedFile(path)
@@ -450,8 +462,9 @@ class EmbeddedHypervisor:
         return ""
 
     def check_can_restore(self, config: str) -> Problem | None:
-        """Bind the guest's address, and start a scratch guest. Callers that arrive during such a start share the next
-        one, so that a secondary with many guests does not start a process for each.
+        """Check that this host could start the guest, by binding its address and starting a scratch guest. Callers that
+        arrive during such a start share the result of the next one, so that a secondary with many guests does not start
+        a process for each.
         """
         with suppress(codec.CodecError):  # there is no guest, or one of another hypervisor, which is reported as such
             if problem := incoming.check_can_bind(codec.loads(DomainInfo, config.encode()), self.namespace):
@@ -479,7 +492,7 @@ class EmbeddedHypervisor:
         return {name: volume.make(self.namespace, info.uuid, size) for name, size in info.disks.items()}
 
     def check_can_announce(self, config: str) -> None:
-        """Return None: an embedded guest has the addresses of its machine."""
+        """Return None: an embedded guest uses its machine's addresses, so a failover needs no gratuitous ARP."""
 
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         """Return False: no host starts an embedded guest when it boots."""

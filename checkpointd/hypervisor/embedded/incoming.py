@@ -57,7 +57,9 @@ def _command(config: Message) -> tuple[str, ...]:
 
 
 def check_can_bind(info: DomainInfo, namespace: Path) -> Problem | None:
-    """Bind the guest's address as its start would. If a domain of this guest may have the port, take any other."""
+    """Check that the guest could bind its address on this host after a failover, and return the problem if not. If a
+    running domain of the guest may hold the port, only the IP address is tested.
+    """
     address = str(info.config.get("address", ""))
     if _may_share_network(info) or any(each.uuid == info.uuid for each in read_domains(namespace)):
         address = f"{address.rpartition(':')[0]}:0"
@@ -111,7 +113,9 @@ def check_can_start(namespace: Path) -> Problem | None:
 
 @contextmanager
 def finishing(failover_log: FailoverLog, uuid: str) -> Iterator[None]:
-    """Store FINISHED before a start request, and withdraw it if the process reports that the guest has never run."""
+    """Wrap the request that starts a promoted guest: store the phase FINISHED in the failover log first. If the host
+    process refuses the request, and the guest has not run here before, revert that phase.
+    """
     never_ran = failover_log.records.load(uuid).never_ran
     failover_log.finish(uuid)
     try:
@@ -158,7 +162,7 @@ class EmbeddedIncoming:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the process is still running. If not, call discard() and create another."""
+        """Whether the host process is still running. If not, call discard() and create another EmbeddedIncoming."""
         return self._process.poll() is None
 
     def start(self, context: bytes, devices: bytes, populated: bytes, *, term: int = 0) -> DomainInfo:
@@ -222,7 +226,8 @@ def build_host(build: HostConfig, namespace: Path) -> GuestHost:
     """Make this process the host of a promoted guest, without starting the guest. Raises CheckpointdError."""
     domain_dir = _claim(namespace, build.info.domid)
     try:
-        # This keeps a boot out. The failover proceeds even without it: a fenced host may still wait for its disk.
+        # The lock excludes a concurrent boot. The failover proceeds even without it, because a fenced host process
+        # keeps the lock while it waits for its disk.
         domain_dir.claim_guest(build.info.uuid)
         domain_dir.record(build.info.uuid)
         # Redirect standard output and error to a file, because they have no reader.
@@ -259,7 +264,7 @@ def run_promoted(host: GuestHost, build: HostConfig, channel: socket.socket) -> 
 
 
 def _run_check(namespace: Path) -> int:
-    failpoints.arm("")  # they are meant for the real guest
+    failpoints.arm("")  # disarm the failpoints, which are meant for the real guest
     memory_fd = syscalls.memfd_create("checkpointd-scratch")
     os.truncate(memory_fd, SCRATCH_PAGES * PAGE_SIZE)
     config: dict[str, str | int] = {"program": "dirty:1@1", "address": "0.0.0.0:0", "output_limit": OUTPUT_LIMIT}

@@ -65,7 +65,8 @@ def check(rc: int, doing: str) -> int:
 
 
 def arm(points: Mapping[str, int], pids: Mapping[str, int], add: Callable[[Any], int]) -> None:
-    """Call `add` with each rule of CHECKPOINTD_FAULTS for one of `points`. Raises UsageError for an invalid rule.
+    """Arm the failpoints in C: pass each rule of CHECKPOINTD_FAULTS that names one of `points` to `add`, as a `struct
+    fault_rule`. Raises UsageError for an invalid rule.
 
     `pids`: the actions allowed at these points, each with its target pid (0 for "fail").
     """

@@ -83,8 +83,8 @@ def receive(connection: socket.socket) -> tuple[Message, list[int]] | None:
 
 
 def send_parts(connection: socket.socket, message: Message, parts: Sequence[bytes]) -> None:
-    """Send a message with binary parts. They are in a memfd, because a large guest's bitmap does not fit in a
-    message.
+    """Send a message with binary attachments (`parts`). These are passed in a memfd, because a large guest's bitmap
+    does not fit in a message.
     """
     with os.fdopen(syscalls.memfd_create("checkpointd-parts"), "wb") as file:
         file.write(b"".join(parts))

@@ -27,7 +27,7 @@ def static_records() -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class GuestContext:
-    """The content of an embedded guest's tail records."""
+    """The step, size, UUID and program of an embedded guest, as stored in an epoch's CPU context (tail records)."""
 
     step: int
     nr_pfns: int

@@ -1,7 +1,9 @@
-"""The file in the run directory in which a replica's pages outlast their secondary, as a paused domain does on Xen.
+"""Keeps a replica's pages in a file in the run directory, so that a restarted secondary can reuse them. On Xen, a
+paused domain serves this purpose.
 
 On a tmpfs with enough space, the file is the replica's memory, and so outlasts a crash too. Elsewhere a commit could
-wait for storage, so the pages are copied there at a clean exit. Each process that uses the pages shares a lock on it.
+wait for storage, so the pages are copied there at a clean exit. Each process that uses the pages shares a lock on the
+file.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, ReplicaMemory
 from checkpointd.util.fs import is_tmpfs, make_private_directory, open_fd, punch_hole, try_lock
 
 SUFFIX: Final = ".pages"
-SHARE: Final = 2  # the files take at most half of the space, whose rest the daemons and other programs need
+SHARE: Final = 2  # the files take at most half of the space, because the daemons and other programs need the rest
 STAT_BLOCK: Final = 512  # bytes; the unit of st_blocks in stat(2)
 
 
@@ -27,7 +29,9 @@ def path_of(namespace: Path, uuid: str) -> Path:
 
 
 def create(path: Path, size: int) -> int | None:
-    """Remove any earlier file, and return the descriptor of a new, locked one. None: use a memfd instead."""
+    """Remove any earlier replica file at `path`, create and lock a new one, and return its descriptor. Returns None
+    after an error, or unless the directory is on a tmpfs with space for `size` bytes. The caller then uses a memfd.
+    """
     with suppress(OSError):
         path.unlink(missing_ok=True)
         make_private_directory(path.parent)
@@ -39,7 +43,9 @@ def create(path: Path, size: int) -> int | None:
 
 
 def store(path: Path, fd: int, nr_pfns: int) -> None:
-    """Make the file have the pages of the memory file `fd`, if there is space. Raises OSError."""
+    """Copy the pages of the memory file `fd` to a new file at `path`, if there is space. Does nothing if `fd` already
+    is that file. Raises OSError.
+    """
     if _is_same(path, fd):
         return
     path.unlink(missing_ok=True)
@@ -73,10 +79,10 @@ def used_extents(fd: int, nr_pfns: int) -> Iterator[range]:
 
 
 class OrphanedFile:
-    """Implements RetainedMemory with the file of an earlier secondary process."""
+    """The replica file that an earlier secondary process has left. Implements RetainedMemory."""
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError."""
+        """Open and lock the file. Raises OSError, with EBUSY if a promoted guest is running in it."""
         self._path, self._is_left = path, False
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         if not try_lock(self._fd):
@@ -85,7 +91,7 @@ class OrphanedFile:
         self.size = allocated(self._fd)
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[list[range]]:
-        """See RetainedMemory. Each step moves one extent."""
+        """Copy the file's pages into `memory`, and free them in the file. Each step yields the pfns of one extent."""
         for pfns in used_extents(self._fd, nr_pfns):
             offset, length = pfns.start * PAGE_SIZE, len(pfns) * PAGE_SIZE
             with memory.lock:

@@ -1,4 +1,4 @@
-"""The memory file of an embedded guest, which becomes the file of its next replica on the same host."""
+"""Retains the memory file of an embedded guest, so that its next replica on the same host can reuse the pages."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ from checkpointd.util.proc import ProcessWatch
 
 
 class RetainedFile:
-    """Implements RetainedMemory. The file is ordered by frame, so a page that was ballooned out and in again is at
-    the wrong pfn, and is sent again.
+    """A reference to the memory file of an embedded guest. Implements RetainedMemory. The file is ordered by frame, not
+    by pfn, so a page that was ballooned out and in again is misplaced, and the next sync sends it again.
     """
 
     def __init__(self, info: DomainInfo) -> None:
-        """Raises HypervisorError."""
+        """Obtain the descriptor of the memory file from the guest's host process. Raises HypervisorError."""
         self._info = info
         self._fd = toolstack.open_memory(info)
         self.size = allocated(self._fd)
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[list[range]]:
-        """See RetainedMemory. There is one step, which copies nothing."""
+        """Make this file the file of `memory`, without copying, and yield its allocated extents in one step. Yields
+        nothing if the guest's size has changed. Raises HypervisorError if the old host process may still be running.
+        """
         assert isinstance(memory, LocalMemory), "it is of the same backend"
         with closing(ProcessWatch(self._info.host)) as host:
             if not host.gone(0):  # the guest and the replica would overwrite each other's pages
@@ -45,7 +47,7 @@ class RetainedFile:
         return False
 
     def leave(self) -> None:
-        """Do nothing: the file has no name."""
+        """Do nothing: the file has no name, so the next secondary process could not open it."""
 
     def close(self) -> None:
         os.close(self._fd)

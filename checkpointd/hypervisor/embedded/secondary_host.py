@@ -39,10 +39,12 @@ _NBD_SUCCESS = struct.pack(">IIQ", 0x67446698, 0, 0)  # a simple reply: magic, e
 
 
 class SecondaryGuest:
-    """The machine of a secondary VM, and its input log since the last rollback."""
+    """Executes an embedded guest as a secondary VM or as a drill's copy, and logs its input since the last rollback."""
 
     def __init__(self, info: DomainInfo, memory_fd: int, disk: socket.socket | None) -> None:
-        """`disk`: a connection to the disk overlay. Raises HypervisorError."""
+        """Create the VM in the memory file `memory_fd`. `disk`: an NBD connection to the disk overlay; None if the
+        guest has no disk. Raises HypervisorError.
+        """
         self._info, self._memory_fd, self._disk = info, memory_fd, disk
         self._machine = lib.machine_new(memory_fd, info.nr_pfns, ffi.NULL, 0)
         if self._machine == ffi.NULL:
@@ -63,7 +65,9 @@ class SecondaryGuest:
         return bytes(ffi.buffer(self._machine.written, self._bitmap_bytes))
 
     def rolled_back(self, tail: bytes, devices: bytes, populated: bytes) -> None:
-        """Continue from the epoch that the memory file now holds. Raises HypervisorError if the parts do not match."""
+        """Load an epoch's context, device state and populated bitmap, after its pages were copied to the memory file,
+        and clear the input log. Raises HypervisorError if they do not match those pages.
+        """
         context = GuestContext.parse(tail)
         incoming.check_memory(self._info, context, self._memory_fd, populated)
         check(lib.machine_rolled_back(self._machine, ffi.from_buffer("uint64_t[]", populated)), "Cannot roll back")
@@ -136,7 +140,9 @@ class SecondaryGuest:
         return reply == _NBD_SUCCESS
 
     def host_config(self, term: int, state_dir: str) -> HostConfig:
-        """Describe the VM for the host that continues it. That host's input log starts at the VM's base."""
+        """Return the configuration with which a GuestHost continues this VM after its promotion in `term`. It includes
+        the VM's input since the last rollback, with which the new input log starts.
+        """
         devices = ffi.new("uint8_t[]", lib.DEVICES_MAX)
         size = check(lib.guest_devices(self._machine, devices, lib.DEVICES_MAX), "Cannot read the device state")
         return HostConfig(

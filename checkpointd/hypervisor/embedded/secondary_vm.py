@@ -36,17 +36,19 @@ RECEIVE_BATCH = 64  # frames per call of receive(), so that the main thread keep
 QUEUE_BYTES = 4 << 20  # of each direction of the NIC, if net.core.wmem_max allows it; a frame takes about 1 KiB
 COPY_PAGES = 16384  # 64 MiB, about 50 ms; an interrupt takes effect after that many pages
 LOCKED_PAGES = 256  # a rollback copies up to this many pages under the replica's lock, in about 0.5 ms
-UNLOCKED_ROUNDS = 4  # unless commits have outpaced it for this many rounds
+UNLOCKED_ROUNDS = 4  # rounds of copying without the lock, after which the rest is copied under it, however large
 AUDIT_PAGES = 64  # compared with the image in each rollback, in about 0.1 ms; the next one continues after them
 
 
 class EmbeddedSecondaryVm:
-    """See SecondaryVm. The first rollback starts the VM's process."""
+    """Implements SecondaryVm: controls the process of an embedded secondary VM, which the first rollback starts."""
 
     def __init__(
         self, info: DomainInfo, image: int, overlay: DiskOverlay | None, namespace: Path, failover_log: FailoverLog
     ) -> None:
-        """`image`: the descriptor of the replica's memory. Unlike a mapping, it is read without filling holes."""
+        """Store the arguments, without starting the VM. `image`: the descriptor of the replica's memory file. Pages are
+        read through it, because reading them through a mapping would allocate the file's holes.
+        """
         self._image = image
         self._info, self._overlay, self._namespace, self._failover_log = info, overlay, namespace, failover_log
         self._resources = ExitStack()
@@ -130,7 +132,9 @@ class EmbeddedSecondaryVm:
             rounds += 1
 
     def _finish_restore(self, replica: ReplicaView, stale: Bitmap) -> tuple[int, list[bytes]]:
-        """The last round of _restore(), under the replica's lock."""
+        """Copy the last stale pages, audit a sample, and drop the disk overlay. The caller holds the replica's lock.
+        Returns the epoch, and its context, device state and populated bitmap.
+        """
         if not replica.is_complete or replica.epoch is None:
             raise StateError("Cannot roll the secondary VM back: the replica is not a complete epoch.")
         self._copy(replica, stale)
@@ -247,8 +251,9 @@ class EmbeddedSecondaryVm:
         self.closed = True
 
     def _send(self, request: Message, parts: Sequence[bytes] = ()) -> None:
-        """Send a request to the VM's process. A timeout does not end that process, because it may be the only copy of
-        the guest, so a retry waits for the reply to the first attempt. Raises HypervisorError.
+        """Send a request to the VM's process. If the same request is still unanswered, it is not repeated, and the
+        caller waits for the first reply. A timeout does not kill the process, because it may be the only copy of the
+        guest. Raises HypervisorError.
         """
         if self._unanswered == request["op"]:
             return

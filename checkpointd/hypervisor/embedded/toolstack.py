@@ -119,15 +119,17 @@ def open_memory(info: DomainInfo) -> int:
 
 
 def next_era(info: DomainInfo) -> int:
-    """Start a new era of the guest's disk, and return its number (Tracker.next_era)."""
+    """Start a new era (period of change tracking) on the guest's disk, wait for the writes in progress, and return the
+    era's number. Implements Tracker.next_era.
+    """
     era = int(_request(info, {"op": "next-era"}, protocol.TIMEOUT)["era"])
     await_writes(info)
     return era
 
 
 def await_writes(info: DomainInfo) -> None:
-    """Wait for the disk writes that are in progress. The guest's host does not wait, so that it serves other requests
-    while the disk hangs. Raises HypervisorError if they fail or time out.
+    """Wait until the guest's disk writes that are in progress have completed. This polls the guest's host process,
+    which must keep serving requests while the disk hangs. Raises HypervisorError if the writes fail or time out.
     """
 
     def batch() -> int:
@@ -183,8 +185,8 @@ def balloon_out(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol
 
 
 def balloon_in(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol.TIMEOUT) -> int:
-    """Balloon these pages in, and return how many were populated. Pages beyond the guest's memory limit are not; a
-    released page counts against that limit until the engine has unmapped it.
+    """Balloon these pages in, and return how many were populated. Pages beyond the guest's memory limit stay
+    unpopulated. A released page counts against that limit until the engine has unmapped it.
     """
     return _balloon(info, pfns, inwards=True, timeout=timeout)
 

@@ -73,7 +73,7 @@ def prepare_boot(namespace: Path, uuid: str, size: int, data: int = 0) -> None:
 
 
 def _create_with_data(path: Path, size: int, data: int) -> None:
-    """Create a sparse file whose data is in whole regions, at equal distances."""
+    """Create a sparse file with `data` bytes of test data, in whole regions spread evenly over `size` bytes."""
     count, content = data // REGION_BYTES, bytearray(REGION_BYTES)
     fd = _open(path, os.O_CREAT | os.O_EXCL)
     try:
