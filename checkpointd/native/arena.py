@@ -64,7 +64,7 @@ class Arena:
         self.capacity = pages
 
     def limit_audit(self, pages: int) -> None:
-        """Make later pauses audit at most this many pages, and no more than `audit_pages`."""
+        """Set how many clean pages each later pause audits, up to the constructor's `audit_pages`."""
         self.handle.audit_capacity = min(pages, self._audit_pages)
 
     def _part(self, start: CData, length: int) -> memoryview:
@@ -107,7 +107,9 @@ class Arena:
 
     @property
     def audit(self) -> memoryview:
-        """The pages that the pause has audited: for each a u64 with its pfn, and its digest (16 bytes)."""
+        """The audit entries of the last pause. Each has the pfn (u64) and the digest (16 bytes) of a sampled clean
+        page.
+        """
         return self._part(self.handle.audit, ffi.sizeof("struct ck_audit") * self.handle.audited)
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 WRITES_MAX: Final = int(lib.CK_ASYNC_WRITES_MAX)  # in one call
 
-# The kernel's queues that no call is using. They last as long as the process, because destroying one takes about 30 ms,
+# The AIO contexts that no call is using. They last as long as the process, because destroying one takes about 30 ms,
 # and a failover closes the volumes before it starts the guest. There are as many as calls have run at the same time.
 _idle: list[int] = []
 

@@ -98,7 +98,7 @@ class Bitmap:
             yield chunk[0:found]
 
     def pfn_words(self) -> Iterator[bytes]:
-        """Yield the set bits, ascending, as lists of the pfn words of normal pages, of up to 64 KiB each."""
+        """Yield the set bits, ascending, as packed pfn words (u64, page type normal), in chunks of up to 64 KiB."""
         for batch in self.batches(8192):
             yield bytes(ffi.buffer(batch))
 

@@ -79,7 +79,7 @@ class CaptureResult:
     gone: int  # pfns staged as unpopulated
     uncached: int  # those of `pages` and `zeros` that the cache did not have
     unchanged: int  # dirty pages omitted because they equal the cache
-    written: int  # the staged pages, and the unchanged ones beyond `hot`: the guest has written at least these
+    written: int  # lower bound of the pages that the guest has written: those staged, and `unchanged` minus `hot`
     known: int  # pages skipped because the secondary already has them
     dirty: int  # bits in `pending` after the harvest
     remaining: int  # bits in `pending` at the end
@@ -91,7 +91,7 @@ class CaptureResult:
 
     @property
     def problem(self) -> Problem | None:
-        """The failure, if any. TOO_MANY is none: it only calls for pre-copy."""
+        """The failure as a Problem, or None. TOO_MANY is not a failure: the caller continues with pre-copy."""
         status = min(self.status, 0) or self.resume_status
         if not status:
             return None
@@ -135,8 +135,8 @@ class CaptureResult:
 
     @property
     def pause_ns(self) -> int:
-        """The time from the suspend request to the resume. A Linux guest freezes its tasks when it receives the
-        request, and needs longer to suspend than the checkpoint takes. A suspend that has failed is not counted.
+        """The time from the suspend request to the resume, in ns. It includes the guest's own suspend, because a Linux
+        guest freezes its tasks as soon as it receives the request. The time of a failed suspend is not included.
         """
         return self.stopped_ns + (0 if self.step == "suspend" else self.suspend_ns)
 
@@ -191,8 +191,8 @@ def pause(
     when the epoch is acknowledged, or merges it back into `pending` if the epoch is aborted.
 
     Pages that equal their copy in `cache` are omitted, and those with few changes become deltas. The caller clears the
-    cache if the epoch is aborted. With `keep_log` the dirty log is not cleaned. `hot`: the pages that the last pause
-    has left in it. They count toward the arena's limit only if they have changed.
+    cache if the epoch is aborted. With `keep_log` the dirty log is not cleaned. `hot`: the number of pages that the
+    last pause has left in the dirty log. They count toward the arena's limit only if they have changed.
 
     `audit` selects the pages to audit; None: all that were ever staged through `mappings`. Clean pages are audited
     round-robin from pfn `audit_cursor`. `outputs` are addresses of `struct ck_output` (csrc/output.h), closed in this
@@ -281,8 +281,8 @@ class LateSuspendState(Enum):
 
 
 def suspend(table: int, timeout_ns: int) -> CaptureResult:
-    """Perform only the first step of pause(). On success the guest stays suspended until resume_late(), a pause() that
-    resumes it, or the end of this process. Failures are returned as by pause().
+    """Suspend the guest without capturing anything. On success it stays suspended until resume_late(), a pause() that
+    resumes it, or the end of this process. Failures are returned in the result, as by pause().
     """
     hypervisor, result = ffi.cast("struct ck_hypervisor *", table), ffi.new("struct ck_capture_result *")
     started = time.monotonic_ns()
@@ -294,14 +294,16 @@ def suspend(table: int, timeout_ns: int) -> CaptureResult:
 
 
 def count_dirty(table: int, pending: Bitmap) -> int:
-    """Merge the dirty log into `pending` without clearing it, and return the number of pages there. The guest may be
-    running. If the log is lost, all pages count.
+    """Add the dirty log to `pending`, without cleaning the log, and return the number of pages in `pending`. The guest
+    may be running. If the log is lost, all pages count as dirty.
     """
     return lib.ck_count_dirty(ffi.cast("void *", table), pending.handle)
 
 
 def resume_late(table: int) -> LateSuspendState:
-    """Resume the guest if it is suspended, also after the request has timed out. Raises HypervisorError."""
+    """Resume the guest if it is suspended, even if it did so only after its suspend request had timed out. Returns
+    whether it was resumed, may still suspend, or is gone. Raises HypervisorError.
+    """
     status = lib.ck_resume_late(ffi.cast("void *", table))
     if status < 0 and status != -errno.ESHUTDOWN:
         raise HypervisorError(

@@ -1,4 +1,4 @@
-"""A checksum of each page as the primary has sent it, with which a drill finds pages that have changed since."""
+"""Keeps a checksum of each replica page as it was received, so that later damage to the page can be detected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class PageChecksums:
     """The checksums of one image, by pfn. Only those of populated pages are valid. Not thread-safe."""
 
     def __init__(self, nr_pfns: int) -> None:
-        """Memory is allocated on first use. Raises OSError."""
+        """Reserve a table for `nr_pfns` checksums. Its memory is allocated on first use. Raises OSError."""
         self._nr_pfns = nr_pfns
         self._key = DigestKey(bytes(SEED_SIZE))  # pages outlast a session's key, and accidental damage needs no secret
         self._memory = mmap.mmap(-1, nr_pfns * SIZE, flags=mmap.MAP_PRIVATE)

@@ -1,4 +1,4 @@
-"""The combined result of a sequence of writes to one disk (csrc/extents.h)."""
+"""Merges a sequence of writes to one disk into sorted extents, in which the last write wins (csrc/extents.h)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Runs(NamedTuple):
             at += length
 
     def without_first(self) -> Runs:
-        """Return the other ranges. Their data is not copied."""
+        """Return all ranges except the first. Their data is not copied."""
         return Runs(self.data[self.lengths[0] :], self.offsets[1:], self.lengths[1:])
 
     def zero_blocks(self, block: int) -> list[tuple[int, int]]:
@@ -47,7 +47,9 @@ class Runs(NamedTuple):
         return [*zip(words[::2], words[1::2], strict=True)]
 
     def without(self, holes: Iterable[tuple[int, int]]) -> Runs:
-        """Return a copy without some results of zero_blocks(), which must keep their order."""
+        """Return a copy of the ranges with `holes` cut out. `holes`: offset and length in bytes, from zero_blocks() and
+        in the same order.
+        """
         left, rest = deque(holes), []
         for offset, data in self.each():
             done = 0
@@ -61,7 +63,7 @@ class Runs(NamedTuple):
 
 
 class ExtentList:
-    """Sorted extents that do not overlap. Offsets and lengths are in bytes.
+    """The merged result of writes to one disk, as sorted extents that do not overlap. Offsets and lengths are in bytes.
 
     Any number of threads may read a list, or one may change it. len() and `size` are always safe. A change may raise
     MemoryError, and is incomplete then.
@@ -75,7 +77,7 @@ class ExtentList:
 
     @property
     def size(self) -> int:
-        """Bytes of data. Zeros take none."""
+        """The total bytes of data in the extents. Extents of zeros do not count."""
         return int(self._list.size)
 
     def add(self, start: int, end: int, data: ReadableBuffer | None) -> None:
@@ -129,8 +131,8 @@ class ExtentList:
 
     def gather(self, size: int, count: int, *, zeros: bool) -> Iterator[Runs]:
         """Yield a copy of the content in ascending order, at most `size` bytes in `count` ranges at a time. Adjacent
-        extents are joined. `zeros`: whether extents of zeros are included. The list must not change meanwhile.
-        Each copy is page-aligned, so that direct I/O needs no further one.
+        extents are joined. `zeros`: whether extents of zeros are included. The list must not change meanwhile. Each
+        copy is page-aligned, so it can be written with direct I/O as it is.
         """
         cursor = ffi.new("struct ck_extents_cursor *")
         offsets, lengths = ffi.new("uint64_t[]", count), ffi.new("uint64_t[]", count)

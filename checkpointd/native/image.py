@@ -50,8 +50,8 @@ def check_record(record: ReadableBuffer, nr_pfns: int) -> str | None:
 
 
 def check_words(words: ReadableBuffer, nr_pfns: int, *, with_data: bool) -> str | None:
-    """Validate a list of pfn words for zero_pages() (`with_data`: all page types have data) or for drop_pages() (none
-    has). Returns a description of the defect, or None.
+    """Validate a list of pfn words, and return a description of the defect, or None. With `with_data`, each word must
+    have a page type that has data, as zero_pages() requires. Otherwise none may, as drop_pages() requires.
     """
     view, at = ffi.from_buffer("uint8_t[]", words), ffi.new("uint64_t *")
     if len(view) % 8:
@@ -66,15 +66,17 @@ def _check_aligned(address: int) -> None:
 
 
 def mark(pfns: Bitmap, words: ReadableBuffer) -> None:
-    """Add the pfns of a list of pfn words to `pfns`. The list must have been checked for a guest of that size."""
+    """Add the pfns of a list of pfn words to the bitmap `pfns`. The list must have been validated for a guest of the
+    bitmap's size.
+    """
     view = ffi.from_buffer("uint8_t[]", words)
     lib.ck_mark(pfns.handle, view, len(view) // 8)
 
 
 def mark_extents(missing: Bitmap, reserved: Bitmap, words: ReadableBuffer) -> bool:
-    """Add to `missing` each extent (512 pages) that has a page with data in `words` and is not in `reserved`. Both
-    bitmaps have a bit for each extent of the guest. The list of pfn words must have been checked. Returns whether
-    there is such an extent.
+    """Find the extents (512 pages) that must be allocated before the pages in `words` can be written: add to `missing`
+    each extent that has a page with data and is not in `reserved`. Returns whether there is any. Both bitmaps have a
+    bit for each extent of the guest. The list of pfn words must have been validated.
     """
     view = ffi.from_buffer("uint8_t[]", words)
     return lib.ck_mark_extents(missing.handle, reserved.handle, view, len(view) // 8)
@@ -126,8 +128,8 @@ def audit(entries: bytes, image_address: int, populated: Bitmap, key: DigestKey)
 def digest_image(
     image_address: int, populated: Bitmap, key: DigestKey, pfns: range, checksums: PageChecksums | None
 ) -> bytes:
-    """Return the digests of consecutive `pfns`, 16 bytes each, up to the last populated page. Unpopulated pages before
-    it have zeros. Stores the `checksums` of the populated pages too. Uses several CPUs.
+    """Return the digests of consecutive `pfns`, 16 bytes each, up to the last populated page. The digest of an
+    unpopulated page before that one is all zero. Stores the `checksums` of the populated pages too. Uses several CPUs.
     """
     image, digests = ffi.cast("uint8_t *", image_address), ffi.new("uint8_t[]", len(pfns) * lib.CK_DIGEST_SIZE)
     sums = checksums.handle if checksums else ffi.NULL

@@ -62,7 +62,7 @@ def simd_implementations() -> dict[str, int]:
 def select_simd(requested: str | None) -> str:
     """Select the `requested` SIMD implementation, or the fastest supported one if None. Returns its name.
 
-    Raises NativeError if it is unsupported. A fallback would invalidate measurements and tests.
+    Raises NativeError if it is unsupported, because a silent fallback would invalidate measurements and tests.
     """
     known = simd_implementations()
     supported = [name for name, index in known.items() if lib.ck_simd_supported(index)]
@@ -92,8 +92,8 @@ def address_of(buffer: ReadableBuffer) -> int:
 
 
 def reserve(nbytes: int, *, huge_pages: bool = False) -> mmap.mmap:
-    """Reserve private memory, populated on first use. `huge_pages`: if possible, for fewer page faults and TLB
-    misses. Raises CheckpointdError.
+    """Map `nbytes` of private memory, which is allocated on first use. `huge_pages`: use huge pages if possible, for
+    fewer page faults and TLB misses. Raises CheckpointdError.
     """
     try:
         memory = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)

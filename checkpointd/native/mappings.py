@@ -41,8 +41,8 @@ class Mappings:
     """
 
     def __init__(self, table: int, nr_pfns: int, budget_bytes: int) -> None:
-        """`table` is Domain.table; call close() before closing the domain. `budget_bytes` limits the mapped memory, and
-        is at least one extent. Raises HypervisorError (ABI mismatch), ValueError, MemoryError.
+        """Create an empty cache. `table` is Domain.table; call close() before closing the domain. `budget_bytes` limits
+        the mapped memory, and is at least one extent. Raises HypervisorError (ABI mismatch), ValueError, MemoryError.
         """
         if not 0 < nr_pfns <= MAX_PFNS:
             raise ValueError(f"{nr_pfns} pfns: must be 1 to {MAX_PFNS}")
@@ -78,8 +78,9 @@ class Mappings:
         return changes
 
     def set_replica_pages(self, digests: ReadableBuffer | None) -> None:
-        """Record that the replica has only the pages with a non-zero digest (16 bytes per pfn); None: no pages. An
-        unpopulated pfn is sent only if the replica may have that page. Initially it may have any.
+        """Record which pages the replica has: those with a non-zero entry in `digests` (16 bytes per pfn), or none if
+        `digests` is None. A capture then lists a pfn as unpopulated only if the replica may have that page. Before this
+        call, the replica may have any page.
         """
         if digests is None:
             lib.ck_mappings_set_replica(self.handle, ffi.NULL)
@@ -90,7 +91,7 @@ class Mappings:
         lib.ck_mappings_set_replica(self.handle, view)
 
     def reset_replica_pages(self) -> None:
-        """Record that the replica has changed, and may have any page."""
+        """Undo set_replica_pages(), because the replica has changed and may now have any page."""
         lib.ck_mappings_reset_replica(self.handle)
 
     def invalidate_all(self) -> None:

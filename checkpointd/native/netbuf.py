@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class NetBuffer:
-    """Buffers the frames of one guest's interfaces in two native threads. Initially unplugged.
+    """Buffers the outgoing frames of one guest's interfaces, with two native threads. Frames pass through until plug().
 
     Calls of add(), remove(), set_feed() and set_capture() must be serialised. Any thread may call the other methods,
     until close().
@@ -79,7 +79,9 @@ class NetBuffer:
         lib.ck_netbuf_release(self._netbuf, closed)
 
     def release_frames(self, output_epoch: int, count: int) -> None:
-        """See OutputBuffer.release_frames() in devices/net/base.py."""
+        """Transmit the first `count` frames of the epoch `output_epoch`, which an output ack covers. Earlier epochs are
+        not released. See OutputBuffer.release_frames() in devices/net/base.py.
+        """
         lib.ck_netbuf_release_frames(self._netbuf, output_epoch, count)
 
     def unplug(self) -> None:
@@ -87,11 +89,13 @@ class NetBuffer:
         lib.ck_netbuf_unplug(self._netbuf)
 
     def fileno(self) -> int:
-        """See OutputBuffer.fileno() in devices/net/base.py."""
+        """Return an eventfd that the first frame of each open epoch signals. The buffer owns it. Read 8 bytes to reset
+        it.
+        """
         return lib.ck_netbuf_pending_fd(self._netbuf)
 
     def quiet_ns(self) -> int | None:
-        """See OutputBuffer.quiet_ns() in devices/net/base.py."""
+        """Return the ns since the newest frame of the open epoch, or None if that epoch has no frame."""
         quiet_ns = lib.ck_packet_ring_quiet_ns(self.state)
         return None if quiet_ns < 0 else quiet_ns
 
@@ -100,8 +104,8 @@ class NetBuffer:
         return {name: lib.ck_netbuf_dropped(self._netbuf, number) for name, number in dict(self._numbers).items()}
 
     def flush(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds until all released frames are written; if unplugged, also those queued in the
-        taps. Returns False on timeout.
+        """Wait up to `timeout` seconds until all released frames have been transmitted. If buffering is off, also wait
+        for the frames that are queued in the taps. Returns False on timeout.
         """
         return lib.ck_netbuf_flush(self._netbuf, int(timeout * 1e9)) == 0
 

@@ -15,10 +15,14 @@ MAX_PAGES = (1 << 32) - 2  # a slot is numbered in 32 bits
 
 
 class PageCache:
-    """Recently staged pages, as the replica will have them. Their memory is allocated as the cache fills."""
+    """A cache of recently staged pages, with the content that the replica will have, against which deltas are computed.
+    Its memory is allocated as it fills.
+    """
 
     def __init__(self, pages: int, nr_pfns: int, *, max_pages: int = 0) -> None:
-        """Reserve the address space. `max_pages`: the limit of resize(). Raises ValueError, CheckpointdError."""
+        """Reserve the address space for a cache of `pages` pages, which resize() may grow to `max_pages`. Raises
+        ValueError, CheckpointdError.
+        """
         self._max_pages = max(pages, max_pages)
         if not (pages > 0 and self._max_pages <= MAX_PAGES and 0 < nr_pfns <= MAX_PFNS):
             raise ValueError(f"a page cache of {pages} pages for {nr_pfns} pfns: must be 1 to {MAX_PAGES}")
@@ -43,8 +47,8 @@ class PageCache:
         self.capacity = pages
 
     def audit(self, key: DigestKey, share: float, max_pages: int) -> bytes:
-        """Scan the next `share` of the cache for up to `max_pages` pages that were omitted or sent as deltas since
-        their last audit. Return their entries, in the format of Arena.audit.
+        """Return audit entries (pfn and digest, as in Arena.audit) for up to `max_pages` cached pages that were omitted
+        or sent as deltas since their last audit. Each call scans the next `share` (0 to 1) of the cache.
         """
         slots = math.ceil(share * self.handle.used)
         entries = ffi.new("struct ck_audit[]", min(slots, max_pages))

@@ -33,7 +33,7 @@ def check_deltas(deltas: ReadableBuffer, nr_pfns: int) -> str | None:
 
 
 def split_deltas(deltas: ReadableBuffer) -> Iterator[tuple[bytes, memoryview]]:
-    """Yield a payload in batches of up to BATCH_PAGES entries, each as its pfn words and as a payload."""
+    """Split a DELTAS payload into batches of up to BATCH_PAGES pages. Yields the pfn words and the payload of each."""
     rest, pfns = memoryview(deltas), ffi.new("uint64_t[]", BATCH_PAGES)
     while rest:
         count = ffi.new("uint64_t *", BATCH_PAGES)
@@ -43,7 +43,7 @@ def split_deltas(deltas: ReadableBuffer) -> Iterator[tuple[bytes, memoryview]]:
 
 
 def patch(image_address: int, deltas: ReadableBuffer, checksums: PageChecksums | None = None) -> None:
-    """Write the changed words to an image, and update its checksums. The pages must be populated."""
+    """Apply a DELTAS payload to an image, and update the image's checksums. The pages must be populated."""
     view = ffi.from_buffer("uint8_t[]", deltas)
     lib.ck_patch(ffi.cast("uint8_t *", image_address), checksums.handle if checksums else ffi.NULL, view, len(view))
 
@@ -52,8 +52,8 @@ class BasePages:
     """The pages to which deltas refer. They may be spread over several images of the same size."""
 
     def __init__(self, *layers: tuple[int, Bitmap, PageChecksums]) -> None:
-        """Each layer is the address of an image (0: all its pages are zero), the pages that it has, and their
-        checksums. The first layer that has a page supplies it. Nothing is copied.
+        """Combine several images (`layers`) without copying them. Each layer is the address of an image (0: all its
+        pages are zero), the pages that it has, and their checksums. The first layer that has a page supplies it.
         """
         self._referenced = layers  # C has pointers into them
         self._layers = ffi.new(
@@ -61,14 +61,16 @@ class BasePages:
         )
 
     def verify(self, deltas: ReadableBuffer, key: DigestKey) -> None:
-        """Raise DeltaBaseError unless the words that a payload replaces have its base sums under the session's key."""
+        """Check that these pages are those from which the primary has computed `deltas`. Each delta has a keyed
+        checksum of the old words that it replaces. Raises DeltaBaseError if one differs, or if a page is missing.
+        """
         view = ffi.from_buffer("uint8_t[]", deltas)
         if (pfn := lib.ck_deltas_verify(self._layers, len(self._layers), key.key, view, len(view))) >= 0:
             raise DeltaBaseError(f"Page {pfn:#x} differs from the base of its delta.")
 
     def patched(self, words: bytes, deltas: ReadableBuffer) -> bytearray:
-        """Return patched copies of the pages of one batch of split_deltas(). Raises DeltaBaseError if a page has a
-        wrong checksum.
+        """Return copies of the base pages with `deltas` applied. `words` and `deltas` are one batch of split_deltas().
+        Raises DeltaBaseError if a base page does not match its checksum.
         """
         pages = bytearray(len(words) // 8 * PAGE_SIZE)
         view, out = ffi.from_buffer("uint8_t[]", deltas), ffi.from_buffer("uint8_t[]", pages)

@@ -1,4 +1,6 @@
-"""Tests the SIMD implementations at startup. A wrong zero test would lose guest pages, and a wrong digest hide that."""
+"""Tests the SIMD implementations at startup. A faulty test for zero pages would lose guest pages, and a faulty digest
+would hide that loss.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from checkpointd._native import CData
 
 REGION_BYTES: Final = int(lib.CK_REGION_BYTES)  # the granularity at which the last write to a disk is tracked
-MASK_BLOCK_BYTES: Final = int(lib.CK_MASK_BLOCK_BYTES)  # the same for a learner
+MASK_BLOCK_BYTES: Final = int(lib.CK_MASK_BLOCK_BYTES)  # the finer granularity of the copy to a learner
 _ZEROS: Final = bytes(64 << 10)  # the unit in which pack_records() omits zeros; a smaller one costs more than it saves
 _RECORD = struct.Struct("<IIQQ8x")  # disk, flags, offset and bytes of struct ck_write
 FRAME_BYTES: Final = 1 << 20  # of records per frame, the same as for a frame of pages
@@ -27,7 +27,8 @@ FRAME_BYTES: Final = 1 << 20  # of records per frame, the same as for a frame of
 WRITER_TIMEOUT: Final = 0.5
 # s for which backpressure outlasts an engine that is killed or hangs. No step of a working epoch loop takes as long.
 LEASE_TIMEOUT: Final = 5.0
-# Of the ring. The writer requests a checkpoint at half, so before it delays writes. These need about 20 s for the rest.
+# The share of the ring above which writes are delayed. The writer requests a checkpoint earlier, when the ring is half
+# full. Delayed writes need about 20 s to fill the rest.
 SOFT_LIMIT: Final = 9 / 16
 SUSPEND_RESERVE: Final = 1 / 8  # of the ring; more than the requests that a guest has in flight
 
@@ -68,18 +69,24 @@ class WrittenBlocks:
         return bytes(ffi.buffer(self.bitmap))
 
     def size_in(self, regions: bytes) -> int:
-        """Return the bytes of the blocks in the regions of a bitmap."""
+        """Return the total bytes of the set's blocks in the selected regions. `regions` has a byte for each: 1 selects
+        it.
+        """
         bitmap, count = ffi.from_buffer("uint8_t[]", regions), min(len(regions), len(self.masks))
         return lib.ck_write_log_count_blocks(self.masks, bitmap, count) * MASK_BLOCK_BYTES
 
     def extents(self, region: int) -> Iterator[tuple[int, int]]:
-        """Yield offset and length in bytes of each run of blocks in a region. They may exceed a short last region."""
+        """Yield the disk offset and length, in bytes, of each run of the set's blocks in a region. If the disk's last
+        region is short, a run may extend beyond the end of the disk.
+        """
         for run in re.finditer("1+", f"{self.masks[region]:b}"[::-1]):
             yield region * REGION_BYTES + run.start() * MASK_BLOCK_BYTES, len(run[0]) * MASK_BLOCK_BYTES
 
 
 class WriteLog:
-    """A mapping of a write log. Not thread safe, except for `lost`, `copy_left` and collect()."""
+    """A mapping of a write log, the shared ring with the guest's disk writes. Not thread safe, except for `lost`,
+    `copy_left` and collect().
+    """
 
     def __init__(self, fd: int) -> None:
         """Map the log in `fd`, which the caller keeps. Raises NativeError."""
@@ -107,7 +114,7 @@ class WriteLog:
 
     @property
     def used(self) -> int:
-        """Bytes of records, taken or not, that reclaim() has not freed."""
+        """The bytes of records that reclaim() has not freed yet, including those that take() has returned."""
         return int(self._state.head - self._state.tail)
 
     @property
@@ -127,7 +134,7 @@ class WriteLog:
 
     @property
     def waiting(self) -> bool:
-        """Whether the writer waits for a reclaim()."""
+        """Whether the process that logs the guest's writes is waiting for reclaim() to free space."""
         return bool(self._state.waiting)
 
     @property
@@ -136,8 +143,8 @@ class WriteLog:
         return int(ffi.cast("uintptr_t", ffi.addressof(self._state, "waiting")))
 
     def renew_backpressure(self, *, suspending: bool = False) -> None:
-        """For the next LEASE_TIMEOUT, make writes wait for space, so that the log does not overflow. `suspending`:
-        do not delay the writes that are in flight, because the guest needs them to suspend.
+        """Make the guest's writes wait for space for the next LEASE_TIMEOUT seconds, so that the log does not overflow.
+        `suspending`: raise the limit for the writes in flight, because the guest cannot suspend until they complete.
         """
         limit = self.ring_bytes * SOFT_LIMIT
         if suspending:
@@ -146,7 +153,7 @@ class WriteLog:
         self._state.lease_end_ns = time.monotonic_ns() + round(LEASE_TIMEOUT * 1e9)
 
     def end_backpressure(self) -> None:
-        """Let a full log overflow."""
+        """Stop making the guest's writes wait for space. A full log then overflows."""
         self._state.lease_end_ns = 0
 
     def start(self) -> None:
@@ -154,7 +161,7 @@ class WriteLog:
         _check(lib.ck_write_log_start(self._log, round(WRITER_TIMEOUT * 1e9)))
 
     def stop(self) -> None:
-        """Stop logging. Regions are still marked."""
+        """Stop logging the data of writes. The regions that they change are still marked as written."""
         lib.ck_write_log_stop(self._log)
 
     def close_epoch(self) -> int:
@@ -166,8 +173,8 @@ class WriteLog:
 
     def take(self, closed: int) -> tuple[list[memoryview], int]:
         """Return the new records of all epochs up to `closed`, in pieces of at most FRAME_BYTES, and the mark for
-        reclaim(). The pieces are views of the shared memory, valid until then. They are merged, and so must be applied
-        atomically (csrc/write_records.h).
+        reclaim(). The pieces are views of the shared memory, valid until reclaim(). Data that a later record overwrites
+        is removed, so all pieces must be applied atomically (csrc/write_records.h).
 
         Raises WriteLogOverflowError, and NativeError if the writer is stalled.
         """
@@ -194,26 +201,28 @@ class WriteLog:
 
     @copy_left.setter
     def copy_left(self, left: int) -> None:
-        """Only the process that serves the disks may set this."""
+        """Store the bytes that the resync copy has left. Only the process that serves the disks may do so."""
         self._state.copy_left = left
 
     @property
     def sessions(self) -> list[int]:
-        """The last sessions whose resume points refer to this log's epochs (ResumePoint.session), newest first."""
+        """The IDs of the last few sessions that have used this log, the current one first. The resume point of an
+        interrupted sync refers to this log's epochs only if ResumePoint.session is one of them.
+        """
         return [session for session in self._state.sessions if session]
 
     @sessions.setter
     def sessions(self, sessions: Sequence[int]) -> None:
-        """Store as many of these as fit."""
+        """Store the first CK_SESSIONS of these session IDs, and drop the others."""
         self._state.sessions = [*sessions, *[0] * lib.CK_SESSIONS][: lib.CK_SESSIONS]
 
     @property
     def copy_allowance(self) -> int:
-        """How many bytes of the copy may be recorded now."""
+        """The bytes of the resync copy that may be logged before it reaches the limit of pause_copy_at()."""
         return max(0, self._state.copy_left - self._state.copy_stop)
 
     def pause_copy_at(self, left: int) -> None:
-        """Pause the copy while at most `left` bytes remain. 0: never pause."""
+        """Make the resync copy pause once only `left` bytes of it remain. 0: never pause."""
         self._state.copy_stop = left
 
     def mark_lost(self) -> None:
@@ -232,7 +241,9 @@ class WriteLog:
         self._state.failed[disk] = 1
 
     def clear_failed(self) -> None:
-        """Empty `failed`, because no replica from before the errors exists."""
+        """Clear the record of the disks' I/O errors (`failed`). Call this once no replica from before the errors
+        exists.
+        """
         self._state.failed = [0] * lib.CK_DISKS_MAX
 
     @property
@@ -242,7 +253,9 @@ class WriteLog:
 
     @property
     def io_steps(self) -> int:
-        """Grows when an embedded guest's host starts a call to the storage, and when that returns."""
+        """A counter that an embedded guest's host increments before and after each call to its storage. It is odd while
+        a call is in progress.
+        """
         return int(self._state.io_steps)
 
     @property
@@ -258,7 +271,9 @@ class WriteLog:
         memoryview(epochs)[:] = struct.pack("Q", self._state.open_epoch) * count
 
     def mark(self, disk: int, regions: Sequence[int]) -> None:
-        """Mark these regions as written in the open epoch, because writes to them may bypass the log until copied."""
+        """Mark these regions of a disk as written in the open epoch. This is needed for regions whose writes may bypass
+        the log until a resync has copied them.
+        """
         epochs, first = lib.ck_write_log_regions(self._log), self._state.first_region[disk]
         for region in regions:
             lib.ck_write_log_fill_masks(self._log, first + region, 1)
@@ -284,8 +299,8 @@ class WriteLog:
         return int(-(-self._state.disk_bytes[disk] // REGION_BYTES))
 
     def written_after(self, disk: int, closed: int, first: int = 0, count: int | None = None) -> bytes:
-        """Return a byte for each region of a disk: 1 if it was written to after the epoch `closed`, as all are after 0.
-        `first` and `count` restrict the range of regions.
+        """Return a byte for each region of a disk: 1 if it was written to after the epoch `closed`. If `closed` is 0,
+        all regions count as written. `first` and `count` restrict the range of regions.
         """
         count = self.regions(disk) - first if count is None else count
         bitmap = ffi.new("uint8_t[]", count)
@@ -293,8 +308,8 @@ class WriteLog:
         return bytes(ffi.buffer(bitmap))
 
     def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
-        """Add to `blocks` those that were written or marked since the last call with `clear`. The latest of these
-        writes may not have reached the volume.
+        """Add to `blocks` the blocks of a disk that were written or marked since the last call with `clear`, which
+        resets that record. The latest of these writes may not have reached the volume yet.
         """
         first, count = self._state.first_region[disk], self.regions(disk)
         assert len(blocks.masks) == count, "the set is for this disk"
@@ -302,7 +317,9 @@ class WriteLog:
 
     @property
     def synced(self) -> SyncedEpoch | None:
-        """The epoch that this primary or an earlier one stored last, if any."""
+        """The last epoch that the secondary has reported to be on stable storage, or None. An earlier primary may have
+        stored it.
+        """
         stored = self._state.synced
         session = bytes(ffi.buffer(stored.session))
         return SyncedEpoch(session, stored.epoch, stored.closed) if any(session) else None
@@ -330,7 +347,9 @@ def extents(piece: memoryview) -> Iterator[tuple[int, int, int]]:
 
 
 def pack_records(disk: int, offset: int, data: memoryview) -> bytes:
-    """Return the records of a WRITES payload for whole sectors at `offset` of a disk."""
+    """Encode `data` as the records of a WRITES payload. `data`: whole sectors, at byte `offset` of the disk. Pieces of
+    64 KiB that are all zero are encoded without their data.
+    """
     records: list[bytes | memoryview] = []
     for at in range(0, len(data), len(_ZEROS)):
         piece = data[at : at + len(_ZEROS)]
@@ -340,7 +359,9 @@ def pack_records(disk: int, offset: int, data: memoryview) -> bytes:
 
 
 def check_records(records: ReadableBuffer, sizes: list[int]) -> str | None:
-    """Return the `problem` of a FrameError if an untrusted WRITES payload is malformed. `sizes`: bytes of each disk."""
+    """Validate an untrusted WRITES payload for disks of these `sizes` (bytes). Returns a description of the defect, for
+    a FrameError, or None.
+    """
     view, record = ffi.from_buffer("uint8_t[]", records), ffi.new("struct ck_write *")
     if not (fault := lib.ck_write_records_check(view, len(view), sizes, len(sizes), record)):
         return None
