@@ -17,8 +17,8 @@ from checkpointd.daemon import host_config, options, paths
 from checkpointd.daemon.config import AgentOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.util.errors import StateError, UsageError
 
-# These commands fall back to the default directories if neither the configuration file nor a valid copy gives them,
-# because they only report or resume a suspended guest. Any other could act on the records of the wrong directory.
+# These commands fall back to the default directories if the configuration file is invalid and has no valid copy,
+# because they only report, or resume a suspended guest. Any other could act on the records of the wrong directory.
 _TOLERANT = ("status", "history", "diagnose", "recover")
 _Role = TypeVar("_Role", PrimaryOptions, SecondaryOptions, AgentOptions)
 
@@ -63,7 +63,9 @@ def add_state_dir(parser: argparse.ArgumentParser) -> None:
 
 
 def add_override(parser: argparse.ArgumentParser, force: str = "") -> None:
-    """Add the arguments of a command that changes a guest's ownership. `force`: the help of --force, if it has that."""
+    """Add the arguments of a command that changes a guest's ownership. `force`: the help text of --force; "": the
+    command has no such option.
+    """
     parser.add_argument("guest", help="the guest's name or UUID")
     if force:
         parser.add_argument("--force", action="store_true", help=f"{force} (required)")
@@ -79,7 +81,9 @@ def add_yes(parser: argparse.ArgumentParser) -> None:
 
 
 def confirm(args: argparse.Namespace, name: str, otherwise: str) -> None:
-    """On a terminal and without --yes, have the operator type a guest's name. Raises UsageError with `otherwise`."""
+    """Have the operator confirm by typing `name`, unless --yes was given or standard input is not a terminal. Any other
+    reply raises UsageError, whose message includes `otherwise`, such as "Nothing was changed".
+    """
     if args.yes or not sys.stdin.isatty():
         return
     if args.json:  # the operator has not seen what will be lost
@@ -91,7 +95,7 @@ def confirm(args: argparse.Namespace, name: str, otherwise: str) -> None:
 
 
 def require_file(args: argparse.Namespace, target: str) -> None:
-    """Raise UsageError if both a stream and the result are to go to standard output."""
+    """Raise UsageError if `target` is "-" and --json was given, because both would write to standard output."""
     if args.json and target == "-":
         raise UsageError("--json needs standard output. Nothing was written. Name a file instead of -.")
 
@@ -112,8 +116,8 @@ def add_untested_xen(parser: argparse.ArgumentParser) -> None:
 
 
 def apply_configuration(args: argparse.Namespace) -> None:
-    """Fill in the unset options above from the configuration file and the defaults. Raises UsageError like
-    host_config.configured(), except for the commands in _TOLERANT, which print a warning.
+    """Fill in --run-dir, --state-dir and --unsafe-untested-xen, if unset, from the configuration file or the defaults.
+    Raises UsageError if the file is unusable. The commands in _TOLERANT print a warning instead, and use the defaults.
     """
     file = getattr(args, "config", None)
     unset = [name for name, value in vars(args).items() if value is None]
@@ -134,7 +138,9 @@ def apply_configuration(args: argparse.Namespace) -> None:
 
 
 def current_options(role: type[_Role], args: argparse.Namespace, overrides: Mapping[str, str] | None = None) -> _Role:
-    """Return a daemon's options with the file as it is now. In a pair, keep a copy of the file. Raises UsageError."""
+    """Return a daemon's options, after reading the configuration file again. Outside a cluster, also store the file as
+    the last valid copy. Raises UsageError.
+    """
     file = options.file_of(args)
     text = host_config.read_valid(file) if file else ""
     parsed = options.load(role, args, os.environ, overrides, text)
@@ -147,7 +153,10 @@ def current_options(role: type[_Role], args: argparse.Namespace, overrides: Mapp
 
 
 def initial_options(role: type[_Role], args: argparse.Namespace, overrides: Mapping[str, str] | None = None) -> _Role:
-    """Like current_options(), but use the last valid copy of an invalid file, unless an operator is at the terminal."""
+    """Return the options with which a daemon starts. If the configuration file is invalid, print a warning and use its
+    last valid copy. If standard input is a terminal, raise UsageError instead, because an operator can correct the
+    file.
+    """
     try:
         return current_options(role, args, overrides)
     except UsageError as error:

@@ -259,7 +259,9 @@ def _leave(args: argparse.Namespace) -> int:
 
 
 def _withdraw(args: argparse.Namespace, membership: Membership) -> bool:
-    """Return the result of hosts.withdraw(). If etcd fails, have the operator confirm --force."""
+    """Delete this host's entry from etcd, and return whether it was still a member. If etcd fails, raise ClusterError;
+    with --force, list what leaving loses instead, have the operator confirm it, and return True.
+    """
     confirmed = None
     while True:  # twice, because etcd may return during the prompt
         try:

@@ -1,4 +1,4 @@
-"""What the commands that change a cluster share: their options and their connection."""
+"""The options and the connection to the cluster that all commands which change a cluster share."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ def add_arguments(parser: argparse.ArgumentParser, default_timeout: str = "no li
 
 
 def operations(args: argparse.Namespace) -> AbstractContextManager[Operations]:
-    """See _connected()."""
+    """Return a context manager that connects to the cluster, for `protect` and `unprotect`."""
     from checkpointd.admin.cluster.guest_commands import Operations
 
     return _connected(args, Operations)
 
 
 def maintenance(args: argparse.Namespace) -> AbstractContextManager[Maintenance]:
-    """See _connected()."""
+    """Return a context manager that connects to the cluster, for `drain` and `undrain`."""
     from checkpointd.admin.cluster.maintenance import Maintenance
 
     return _connected(args, Maintenance)
 
 
 def lifecycle(args: argparse.Namespace) -> AbstractContextManager[Lifecycle]:
-    """See _connected()."""
+    """Return a context manager that connects to the cluster, for the commands that start, stop or configure guests."""
     from checkpointd.admin.cluster.lifecycle_commands import Lifecycle
 
     return _connected(args, Lifecycle)

@@ -24,7 +24,9 @@ _LOGIN_UID: Final = Path("/proc/self/loginuid")  # set by pam_loginuid(8), and k
 
 
 class CommandRecord:
-    """A command is recorded when it starts, so that it also appears if it is killed, and again when it ends."""
+    """Writes one command to this host's history: when it starts, so that it appears even if it is killed, and again
+    when it ends.
+    """
 
     def __init__(self, args: argparse.Namespace, words: Sequence[str]) -> None:
         self._state_dir: Path = args.state_dir
@@ -62,7 +64,9 @@ class CommandRecord:
 
 
 def _spellings(secret: str) -> tuple[str, ...]:
-    """Return how an error can contain a secret: as it is, within shlex.quote(), and within repr()."""
+    """Return the forms in which an error message can contain a secret: unchanged, and as escaped by shlex.quote() and
+    by repr(). Returns none for a secret below MIN_SECRET_LENGTH.
+    """
     return (secret, secret.replace("'", "'\"'\"'"), repr(secret)[1:-1]) if len(secret) >= MIN_SECRET_LENGTH else ()
 
 

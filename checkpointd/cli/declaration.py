@@ -1,4 +1,6 @@
-"""What each command declares about itself. main.py derives --json, the history record and the forwarding from it."""
+"""Lets each command declare its kind and the host on which it runs. main.py uses that declaration to provide --json, to
+record the command in the history, and to forward it to another host.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ class Kind(Enum):
 
 
 class Role(StrEnum):
-    """A host of the guest `args.guest`."""
+    """The host on which a command must run: the owner or the standby of the guest that it names."""
 
     OWNER = "owner"
     STANDBY = "standby"
@@ -25,7 +27,9 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """The arguments of declare(). A command's parsed arguments have it as `declaration`."""
+    """A command's kind, host, forwardable arguments and secret arguments, as passed to declare(). It is available as
+    `args.declaration`.
+    """
 
     parser: argparse.ArgumentParser
     kind: Kind
@@ -38,7 +42,9 @@ class Declaration:
         return self.parser._actions  # noqa: SLF001 (no public API)
 
     def may_forward(self, args: argparse.Namespace, ignored: Collection[str] = ()) -> bool:
-        """Return whether one host may run this command line for another. `ignored`: arguments that are not sent."""
+        """Return whether this command line may be forwarded to another host, which requires that every argument given
+        is declared as forwardable. `ignored`: arguments that are removed before the command is sent.
+        """
         if self.forward is None:
             return False
         given = {each.dest for each in self.actions if getattr(args, each.dest, each.default) != _default(each)}
@@ -61,9 +67,10 @@ def declare(
 ) -> None:
     """Declare a command, after its own arguments have been added. Adds --json and the directories that main.py needs.
 
-    `on`: the host that must run it; None: any. `forward`: the arguments with which another host of the cluster may run
-    it there; None: the operator is referred to that host. Never list a program, a path, a peer or an unsafe option
-    (SECURITY.md). `secret`: the arguments that the history redacts. `dry_run`: the command calls Output.plan().
+    `on`: the host that must run it; None: any. `forward`: the arguments that are allowed if the command is forwarded to
+    that host; None: it is never forwarded, and the operator is referred to that host. Never forward a program, a path,
+    a peer or an unsafe option (SECURITY.md). `secret`: the arguments that the history redacts. `dry_run`: the command
+    calls Output.plan().
     """
     declaration = Declaration(parser, kind, on, forward, secret)
     parser.set_defaults(declaration=declaration)

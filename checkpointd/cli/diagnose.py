@@ -88,7 +88,9 @@ class Secrets:
         self._known.update(word for word in words if len(word) >= MIN_SECRET_LENGTH)
 
     def add_command(self, command: str) -> str:
-        """Treat the arguments of an operator's command as secrets, such as a BMC password. Return it redacted."""
+        """Register the arguments of a configured command, such as a fence command, as secrets, because one may be a
+        password. Returns the command with its arguments redacted.
+        """
         try:
             words = shlex.split(command)
         except ValueError:
@@ -312,7 +314,7 @@ def status(host: HostPaths) -> str:
 
 
 def cluster(host: HostPaths) -> str:
-    """Return the membership and the agent's view. The certificates and their keys are not read."""
+    """Return this host's membership file and its agent's status. The certificates and their keys are not read."""
     entry = registry.agent(host.run_dir)
     view = json.dumps(send_command(entry, requests.Status()), indent=1) if entry else "not running"
     return "\n".join([*_texts(host.state_dir, ["cluster/membership.json"]), f"agent: {view}"]) + "\n"

@@ -1,7 +1,7 @@
 """Runs a command that another host has forwarded (forwarding.py). The agent starts this module as a process.
 
-The arguments are the command line, and the standard output is a requests.CommandResult. The calling host's checks are
-not trusted. That host records the command, and this one never forwards it again.
+The arguments are the command line, and the standard output is a requests.CommandResult. This host checks again that the
+command may be forwarded, and never forwards it further. The calling host records it in the history.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from checkpointd.util.hardening import harden_process
 
 
 def run(words: Sequence[str]) -> CommandResult:
-    """Run a command line if its declaration allows that. Raises SystemExit if it cannot be parsed."""
+    """Run a forwarded command line, and return its exit code and output. A command that its declaration does not allow
+    to be forwarded fails with WrongHostError. Raises SystemExit if the line cannot be parsed.
+    """
     result = Result(as_json=True)
 
     def command() -> int:

@@ -33,12 +33,13 @@ _HOST_OPTIONS: Final = ("run_dir", "state_dir", "config")  # they locate this ho
 
 
 def forward(args: argparse.Namespace, words: Sequence[str]) -> int | None:
-    """Run a command on the host that it has declared, and return its exit code. None: it is to run on this host.
+    """Forward a command to the guest's owner or standby, as its declaration requires, and return its exit code. Returns
+    None if the caller is to run it on this host.
 
     Raises WrongHostError if the operator must run it there, and ClusterError if that host is unreachable.
     """
     role, guest = args.declaration.on, str(args.guest or getattr(args, "uuid", None) or "")
-    if not guest or selector.as_domid(guest) is not None or args.unknown:  # a domain ID is one of this host
+    if not guest or selector.as_domid(guest) is not None or args.unknown:  # a domain ID always refers to this host
         return None
     config = Path(args.config) if getattr(args, "config", None) else None
     peers = _peers(Path(args.run_dir or host_config.run_dir(config)), guest)
@@ -67,7 +68,9 @@ def forward(args: argparse.Namespace, words: Sequence[str]) -> int | None:
 
 
 def _peers(run_dir: Path, guest: str) -> dict[Role, str | None]:
-    """Return the roles that this host's daemons have for a guest, each with the other host if that is connected."""
+    """Return the roles (owner, standby) that this host's daemons have for a guest. Each maps to the peer's address, or
+    to None if the peer is not connected.
+    """
     try:
         statuses = daemons.guests_of(daemons.query_all(run_dir))
     except DaemonError:  # the command reports that, if it needs the daemons
@@ -80,7 +83,9 @@ def _peers(run_dir: Path, guest: str) -> dict[Role, str | None]:
 
 
 def _host_of(survey: Survey, guest: str, role: Role) -> Host | None:
-    """Return the member that has this role; None: it is not known. Raises ProtectionLostError if there is none."""
+    """Return the member that is the guest's owner or standby, according to `role`; None if it is not known. Raises
+    ProtectionLostError if the standby is wanted and the guest has none.
+    """
     if found := survey.find(guest):
         if role is Role.STANDBY and found.standby is None:
             raise ProtectionLostError(

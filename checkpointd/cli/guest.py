@@ -45,7 +45,9 @@ Actions on existing guests, in all namespaces or in --namespace:
 
 
 class _SelectAction(argparse.Action):
-    """Stores the action, on which the kind of the command depends."""
+    """Stores the action of `checkpointd guest`. For `destroy` and `resume`, it also declares the command as a change,
+    so that it is recorded in the history.
+    """
 
     def __call__(
         self,

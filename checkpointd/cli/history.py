@@ -78,8 +78,10 @@ def _show_cluster(args: argparse.Namespace, membership: Membership, local: Seque
 
 
 def of_guest(guest: str | None, events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, StateChange]]:
-    """Return a guest's events; None: all. A command has only the name or the UUID that was typed. One with neither,
-    such as `drain`, may be the cause of the guest's events, and is included unless it has changed nothing.
+    """Return the (host, event) pairs that concern a guest, or all of them if `guest` is None.
+
+    An operator's command is included if it names the guest, by name or UUID. A command that names no guest, such as
+    `drain`, may have caused the guest's events, so it is included too, unless it changed nothing or precedes them all.
     """
     if guest is None:
         return list(events)
@@ -97,8 +99,9 @@ def of_guest(guest: str | None, events: Sequence[tuple[str, StateChange]]) -> li
 
 
 def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, StateChange]]:
-    """Return the commands, the agents' events, the daemons' outcomes, and each loss of protection that no new term
-    has shown. An outage is returned only once.
+    """Return the events that a cluster's history shows without --all: commands, the agents' events, the daemons'
+    outcomes (such as a failover or a drill), and each loss of protection that a new term does not already show. An
+    outage that several agents have recorded is returned only once.
     """
     shown, last_seen = [], dict[tuple[str, str], float]()
     protected: dict[str, bool] = {}  # by UUID, according to the events that are shown
@@ -131,7 +134,7 @@ def _is_unprotected(event: StateChange) -> bool:
 
 
 def _summarize(event: StateChange) -> str:
-    """Describe an event in the cluster, without the names of the daemons' states."""
+    """Return a one-line description of an event for the cluster's history, without the daemons' state names."""
     if event.duration_ns:
         text = f"Running again after {event.duration_ns / SECOND:.2f} s."
         if event.code == "yielded":  # no other event names the cause

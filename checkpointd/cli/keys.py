@@ -82,7 +82,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _require_no_replica(state_dir: Path, peer: str) -> None:
-    """The secondary would drop that peer's heartbeats. A record has no key of its primary, so each replica counts."""
+    """Raise KeyFileError if this host may have a replica in a pair. Without the peer's key, the secondary would drop
+    its heartbeats and fence it. A record does not name its primary's key, so every replica counts.
+    """
     records = (record for store in OwnershipStore.all_in(state_dir) for record in store.records())
     if guests := [each.display_name for each in records if each.has_replica and each.arbiter is ArbiterKind.PAIR]:
         raise KeyFileError(

@@ -114,7 +114,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:  # otherwise the process belongs to the caller
         harden_process()
     words = list(sys.argv[1:] if argv is None else argv)
-    # Not from the parser, whose errors are JSON too.
+    # --json is detected before parsing, because the parser's errors must be JSON too.
     result = Result(as_json="--json" in takewhile(lambda word: word != "--", words))
     try:
         code = exit_code_of(lambda: _run(words, result), result)
@@ -161,7 +161,7 @@ def exit_code_of(command: Callable[[], int], result: Result | None = None) -> in
 
 
 def parse(words: Sequence[str], result: Result) -> argparse.Namespace:
-    """Parse a command line, whose command is to report to `result`. Raises SystemExit."""
+    """Parse a command line, and return its arguments with `result` attached as `args.result`. Raises SystemExit."""
     command = next((text for text in words if not text.startswith("-")), None)
     parsed, unknown = build_parser([command]).parse_known_args(words)
     args = argparse.Namespace(**vars(parsed), unknown=unknown, result=result)

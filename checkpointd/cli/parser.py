@@ -45,7 +45,7 @@ def _wrapped(line: str, width: int) -> str:
 
 
 class InvalidArguments(SystemExit):
-    """argparse's exit after an error, with the message that it has printed."""
+    """The SystemExit that the parser raises for an invalid command line. `message` is the error that it has printed."""
 
     def __init__(self, code: str | int | None, message: str) -> None:
         super().__init__(code)
@@ -59,9 +59,10 @@ class Parser(argparse.ArgumentParser):
         super().__init__(**options, formatter_class=HelpFormatter, allow_abbrev=False)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
-        """Exit with code 2 at an unknown argument, unless options.load() reports it with the command's other errors.
+        """Parse the arguments, and exit with code 2 and a suggestion if one is unknown. A command that uses
+        options.load() gets the unknown arguments instead, and reports them with its other errors.
 
-        argparse calls this for the innermost command first, whose options are the candidates.
+        argparse calls this for the innermost subcommand first, so the suggestion is one of that subcommand's options.
         """
         parsed, unknown = super().parse_known_args(args, namespace)
         if unknown and not hasattr(parsed, "reports_unknown"):

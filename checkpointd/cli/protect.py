@@ -79,7 +79,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 def merged_options(given: Mapping[str, str], old: Mapping[str, str]) -> dict[str, str]:
-    """Return a guest's options after this command. Raises UsageError if a primary on this host would reject them."""
+    """Return a guest's stored options (`old`) updated with those `given` on the command line. An empty value removes an
+    option. Raises UsageError if a primary on this host would reject the result.
+    """
     allowed = set(map(options.name_of, PER_GUEST))  # `old` is from etcd
     merged = {name: text for name, text in {**old, **given}.items() if text and name in allowed}
     flags = {name.replace("-", "_"): text for name, text in merged.items()}

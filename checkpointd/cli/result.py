@@ -24,7 +24,9 @@ class DryRunComplete(BaseException):
 
 
 class Result:
-    """Implements waiting.Output. A command has it as `args.result`, and reports both lines and `data`."""
+    """Collects and prints a command's output: lines of text, warnings, progress, and the fields for --json (`data`). It
+    is available as `args.result`, and implements waiting.Output.
+    """
 
     def __init__(self, *, as_json: bool = False) -> None:
         self.as_json = as_json
@@ -45,13 +47,15 @@ class Result:
             self._print(text, sys.stdout)
 
     def warn(self, text: str) -> None:
-        """Report something on standard error, also with --json."""
+        """Print a message on standard error, even with --json, and add it to `warnings`."""
         self.warnings.append(text)
         with suppress(OSError):
             self._print(text, sys.stderr)
 
     def fail(self, error: Problem, cause: BaseException | None = None) -> None:
-        """Report why the command has failed, and the later effects that the exception `cause` carries."""
+        """Record and print why the command has failed. If the exception `cause` has notes on what continues after the
+        failure (util/later_effects.py), they are appended to the message.
+        """
         if effects := later_effects(cause):
             error = replace(error, message=" ".join([error.message, *dict.fromkeys(effects)]))
             self.data["continues"] = True
@@ -66,7 +70,9 @@ class Result:
             raise DryRunComplete
 
     def progress(self, text: str) -> None:
-        """On a terminal, overwrite one line. Otherwise print one every few seconds."""
+        """Show progress on standard error. On a terminal, one line is overwritten. Otherwise a line is printed at most
+        every LOG_PROGRESS_EVERY seconds.
+        """
         if text == self._shown:
             return
         if sys.stderr.isatty():

@@ -93,7 +93,8 @@ def run(args: argparse.Namespace) -> int:
 def reader(run_dir: Path, state_dir: Path, selection: Sequence[str] = ()) -> Iterator[Callable[[], Status]]:
     """Yield a function that returns the current status. On a member, each call queries etcd and all agents.
 
-    `selection` is as for status_of(). Both raise CheckpointdError if this host's own files are unusable, or hang.
+    `selection`: the names, domain IDs or UUIDs of the guests to include; empty: all. Entering the context and calling
+    the function raise CheckpointdError if this host's own files are unusable, or reading them hangs.
     """
     require_responsive(state_dir)
     with ExitStack() as stack:
@@ -101,7 +102,7 @@ def reader(run_dir: Path, state_dir: Path, selection: Sequence[str] = ()) -> Ite
         if membership := Membership.load(state_dir):
             from checkpointd.admin.cluster.client import ClusterClient  # late: only a member needs the etcd client
 
-            # A frozen file system blocks only writes.
+            # No copy of etcd is saved, because that write would block on a frozen file system.
             client = stack.enter_context(ClusterClient(membership, saves_copy=False))
 
         def read() -> Status:
@@ -121,7 +122,9 @@ def _missing(status: Status, selection: Sequence[str]) -> list[str]:
 
 
 def _ends_wait(status: Status, selection: Sequence[str]) -> bool:
-    """Return whether all guests are protected. That is not enough while there is none: its primary may be starting."""
+    """Return whether `--wait protected` is satisfied: the exit code would be 0, every selected guest exists, and at
+    least one guest is protected. Without any protected guest, a primary may still be starting.
+    """
     started = any(guest.state is GuestState.PROTECTED for guest in status.guests) and not _missing(status, selection)
     return started and status.protected
 
@@ -129,7 +132,7 @@ def _ends_wait(status: Status, selection: Sequence[str]) -> bool:
 def _wait(
     read: Callable[[], Status], selection: Sequence[str], timeout: int | None, progress: Callable[[str], None]
 ) -> Status:
-    """Return the status that ends the wait, or the last one when `timeout` (ns) expires."""
+    """Poll the status until the guests are protected or `timeout` (ns) expires, and return the last status."""
     deadline = None if timeout is None else time.monotonic() + timeout / SECOND
     while True:
         began = time.monotonic()

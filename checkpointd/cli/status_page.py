@@ -108,7 +108,7 @@ def _latency(primary: PrimaryStatus | None) -> str:
 
 
 def _mode(guest: GuestSummary) -> str:
-    """Return the mode in effect."""
+    """Return the replication mode that is in effect for a guest: "colo", "remus", or "-" if it is unknown."""
     if primary := guest.primary:
         return primary.colo.mode if primary.colo else "remus"
     if guest.replica and guest.replica.state is SecondaryState.STANDBY:
@@ -206,7 +206,7 @@ def compared(colo: ColoStatus) -> str:
 
 def _general_notes(status: Status) -> Iterator[str]:
     yield from map(str, status.link_problems)
-    for daemon in status.daemons:  # a primary's are among the notes on its guest
+    for daemon in status.daemons:  # a primary's unsafe options are among the notes on its guest
         yield from (
             f"UNSAFE secondary on port {daemon.id}: {each}" for each in daemon.unsafe if daemon.role == "secondary"
         )

@@ -1,4 +1,4 @@
-"""Prepares the standard streams: reserves closed descriptors, and names standard output in write errors."""
+"""Prepares the standard streams: reopens closed ones on /dev/null, and names standard output in write errors."""
 
 from __future__ import annotations
 

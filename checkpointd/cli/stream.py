@@ -1,7 +1,7 @@
 """checkpointd stream: show, verify and copy files in Xen's migration stream format.
 
-The JSON (--json) is an interface. `schema` grows when a field changes its meaning or is removed. New fields may be
-added without that.
+The JSON (--json) is an interface. `schema` increases when a field changes its meaning or is removed, but not when one
+is added.
 """
 
 from __future__ import annotations

@@ -18,7 +18,9 @@ _WORD: Final = re.compile(r"(?:`[^`]*`|\S)+")  # a command in backticks is one w
 
 
 def wrapped(text: str, label: str = "", indent: int = 2) -> list[str]:
-    """Wrap `label` and `text` at WIDTH, with a hanging indent. A command in backticks can be pasted into a shell."""
+    """Wrap `label` and `text` at WIDTH, with a hanging indent. A command in backticks is split only with the shell's
+    line continuation, so that it can still be pasted.
+    """
     lines = [label]
     for number, word in enumerate(_WORD.findall(printable(text))):
         joined = lines[-1] + " " * bool(number) + word
