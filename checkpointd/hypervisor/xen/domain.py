@@ -80,7 +80,7 @@ class XenDomain:
     The engine's changes to the guest can be undone whenever it dies (invariant 5): the supervisor is running and the
     state file is written before any step that could stop the guest. Both remain until nothing is left to undo.
 
-    Any thread may call the methods, one at a time. Only the epoch loop uses the native table.
+    Any thread may call the methods, one at a time. Only the epoch loop uses the C function table (`table`).
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class XenDomain:
     ) -> None:
         """Attach to the guest, and take ownership of `lock`. `output_limit`: see Hypervisor.attach(). `late`: seconds
         during which the guest may still act on a dead engine's suspend request; this engine then resumes it. `devices`:
-        those that `info` describes; None: the present ones. Raises HypervisorError after undoing all steps.
+        the guest's devices when `info` was read; None: read them now. Raises HypervisorError after undoing all steps.
         """
         self._info = info
         self._libs = libs
@@ -253,7 +253,7 @@ class XenDomain:
 
     @property
     def unlogged(self) -> frozenset[int]:
-        """Pfns of the console and xenstore rings. A restore clears both."""
+        """The pfns of the console and xenstore rings, whose writes the dirty log misses. A restore clears both."""
         domain = self._attached()
         return frozenset(int(lib.xen_domain_param(domain, index)) for index in (lib.XEN_STORE_PFN, lib.XEN_CONSOLE_PFN))
 
@@ -290,7 +290,7 @@ class XenDomain:
 
     @property
     def problem(self) -> Problem | None:
-        """See Domain. Set by ended() and by the monitor thread; never cleared."""
+        """Why the guest can no longer be protected, or None. Set by ended() and the monitor thread; never cleared."""
         return self._problem
 
     def ended(self) -> EndReason | None:
@@ -343,7 +343,7 @@ class XenDomain:
         return times if min(times) >= 0 else []
 
     def has_runnable_vcpu(self) -> bool:
-        # Not by the CPU times, which do not grow while a vCPU waits for the processor on which this process runs.
+        # CPU times cannot show this: they do not grow while a vCPU waits for the processor that runs this process.
         info = ffi.new("struct xen_dominfo *")
         return not (lib.xen_domain_state(self._libs, self._info.domid, info) or info.flags & lib.XEN_STATE_BLOCKED)
 
@@ -358,8 +358,8 @@ class XenDomain:
         check(lib.xen_pause(self._libs, self._info.domid), f"Cannot pause domain {self._info.domid}")
 
     def isolate(self) -> None:
-        """See Domain. The vifs stay attached: they transmit nothing, so bridges learn the guest's new port from its
-        gratuitous ARP.
+        """Pause a guest that is handed over, unless it is already paused. The vifs stay attached: they transmit
+        nothing, so bridges learn the guest's new port from its gratuitous ARP.
         """
         self._attached()
         info, domid = ffi.new("struct xen_dominfo *"), self._info.domid
@@ -401,7 +401,7 @@ class XenDomain:
         if not left:
             # Stop first: restarting the supervisor would rewrite the state file, which is removed next.
             self._supervisor.stop_heartbeats()
-            if self._asked is not None:  # else the state is a dead engine's, and the next engine has to know of it
+            if self._asked is not None:  # otherwise the state file is a dead engine's, and the next engine needs it
                 engine_state.remove(self._run_dir, self._info.domid)
             self._supervisor.detach()
         lib.xen_domain_free(domain if domain is not None else ffi.NULL)
@@ -422,15 +422,15 @@ class XenDomain:
 
     @staticmethod
     def _status_of(domain: Any) -> Any:
-        """Return the events that the C code has detected so far."""
+        """Return the `struct xen_status *` with the events that the C code has detected, such as a lost QEMU."""
         status = ffi.new("struct xen_status *")
         lib.xen_domain_status(domain, status)
         return status
 
     def _find_end(self) -> EndReason | None:
-        """Check whether the guest has terminated or migrated. Sets `problem` if its p2m grew or its QEMU died."""
-        # Before the query: see device_model.has_exited(). A checkpoint does not notice the exit if a vCPU waits for
-        # QEMU, because its suspend then times out before any command is sent.
+        """Return why the guest has terminated or migrated, or None. Sets `problem` if its p2m grew or its QEMU died."""
+        # Check QEMU before the domain's state; see device_model.has_exited(). A checkpoint does not detect QEMU's exit
+        # if a vCPU waits for QEMU, because the suspend then times out before any command is sent.
         status = self._status_of(self._attached())
         is_lost = status.emulator_lost or (self._device_model and is_exiting(self._device_model))
         info = ffi.new("struct xen_dominfo *")
@@ -448,7 +448,7 @@ class XenDomain:
         if is_lost and reason is None and not info.flags & lib.XEN_STATE_PAUSED and self._device_model_evidence.ok:
             message = f"The device model of domain {self._info.domid} has exited, or no longer responds."
             problem = Problem("device-model-lost", message, "See `checkpointd runbook device-model-lost`.")
-            self._device_model_evidence = Evidence.of(problem)  # first, because it keeps the replica
+            self._device_model_evidence = Evidence.of(problem)  # before _fail(), so that the replica is kept
             self._fail(problem)
         if status.grown and self._problem is None:
             message = (
@@ -489,9 +489,9 @@ class XenDomain:
             os.eventfd_write(self._event, 1)
 
     def _scan_devices(self) -> bool:
-        """Buffer new vifs, and set `problem` if the devices have changed. Returns True if the caller must retry
-        because the domain is paused: `xl destroy` pauses a domain and then removes its devices. No checkpoint is taken
-        of a paused domain in the meantime.
+        """Buffer new vifs, and set `problem` if the devices have changed. If the domain is paused or dying, return True
+        instead of setting it, so that the caller retries: `xl destroy` pauses a domain and then removes its devices. A
+        paused domain gets no checkpoint in the meantime.
         """
         devices = devices_of(self._store, self._info.domid)
         problem = self._check_devices(devices)
@@ -566,8 +566,8 @@ class XenDomain:
         return []
 
     def _detach_disks(self) -> None:
-        """Leave the NBD server running, so that the next engine resyncs only the changes. Stop it if the guest has
-        terminated for good.
+        """Detach from the guest's replicated disks. The NBD server keeps running, so that the next engine resyncs only
+        the changes, unless the guest has terminated and is not rebooting or migrating.
         """
         disks, self._disks = self._disks, None
         if disks is None:

@@ -124,7 +124,7 @@ class XenHypervisor:
 
     def find(self, *, domid: int | None = None, uuid: str | None = None) -> DomainInfo:
         """Find the guest with this domid or UUID. Waits for its xl configuration, because Xen's data on a domain under
-        construction is incomplete. Raises UnsupportedGuestError if its device model has exited.
+        construction is incomplete. Raises NoSuchDomainError, or UnsupportedGuestError if its device model has exited.
         """
         found = self._search(domid, uuid)
         if self._has_no_configuration(found.domid):
@@ -148,7 +148,9 @@ class XenHypervisor:
         )
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        """See Hypervisor. The paused domain of a dead secondary process also counts as a copy."""
+        """Return whether the domain is a runnable guest, and not a copy of one; see Hypervisor. The paused domain that
+        a dead secondary process has left also counts as a copy.
+        """
         incoming_files = IncomingFiles(self._run_dir / "xen")
         if info.name == migration_detect.NAMELESS and incoming_files.domid(info.uuid) == info.domid:
             return False  # a replica's domain is being destroyed, as at each reboot of its guest
@@ -273,7 +275,9 @@ class XenHypervisor:
             return self._last.complete(found)
 
     def _state(self, domain: Any, info: DomainInfo, store: Xenstore) -> LocalGuest | None:
-        """Return the state of the domain with this `struct xen_dominfo *`; None: it is only a copy of a guest."""
+        """Return the guest state of `domain`, a `struct xen_dominfo *`. None: the domain is only a copy of a guest, or
+        what remains of a destroyed one.
+        """
         paused, dying = domain.flags & lib.XEN_STATE_PAUSED, domain.flags & lib.XEN_STATE_DYING
         unstarted = paused and not domain.cpu_time  # libxl is building it, and unpauses it last
         if info.name.endswith(migration_detect.AWAY) or _is_shell(info):
@@ -303,7 +307,7 @@ class XenHypervisor:
         xl.run("xl", "shutdown", "-F", str(info.domid), timeout=xl.TIMEOUT)  # -F: by ACPI if it has no PV drivers
 
     def report_disk_sizes(self, info: DomainInfo) -> None:
-        """See Hypervisor. xen-blkback does this by itself."""
+        """Set the new disk sizes in the QEMU of a virtio guest. For other guests, xen-blkback reports them itself."""
         if virtio_config.is_virtio(json.loads(info.restore_config)):
             sizes = {path: info.disks[disk] for path, disk in virtio.disk_devices(info).items() if disk in info.disks}
             virtio.set_disk_sizes(_monitor_of(info), sizes)
@@ -342,7 +346,7 @@ class XenHypervisor:
         guest = self.guests().get(uuid)
         if guest and guest.info and guest.device_model_lost:
             check(lib.xen_crash(self._libs, guest.info.domid), f"Cannot shut down domain {guest.info.domid}")
-            # Xen ignores that during a dead engine's suspend, which never completes if a vCPU waits for QEMU.
+            # Xen ignores the crash during a dead engine's suspend, which never completes if a vCPU waits for QEMU.
             if self.ended(uuid) is None:
                 self._last.ended(uuid, EndReason.CRASH)
                 self.destroy(guest.info)
@@ -368,7 +372,7 @@ class XenHypervisor:
             )
 
     def remove(self, uuid: str) -> None:
-        """See Hypervisor. xl's monitor process takes no action for a domain that is destroyed."""
+        """Destroy the guest's domain, and clear the record of its end. xl's monitor process does not restart it."""
         guest = self.guests().get(uuid)
         if guest is not None and guest.info is not None:
             self._kill_device_model(guest.info)
@@ -381,7 +385,7 @@ class XenHypervisor:
         self.clear_end(uuid)
 
     def boot(self, info: DomainInfo, state_dir: Path) -> None:
-        """See Hypervisor. The hotplug scripts run the start gate, with this host's state directory."""
+        """Boot the guest from its volumes. The hotplug scripts run the start gate, with this host's state directory."""
         self.require_allowed(info)
         domains = self._xl_domains()
         # The paused domain of a dead secondary has the guest's name and UUID.
@@ -405,7 +409,7 @@ class XenHypervisor:
         with closing(Xenstore(self._libs)) as store:
             found = [self._describe(domain, store) for domain in each_domain(self._libs)]
         host = ShellHost(self._xl_domains(), self._run_dir / "xen", failover_log)
-        # An incoming domain remains if its xl was killed too. That of a migration has no incoming file, and is kept.
+        # An incoming domain remains if its xl was killed too. A migration's domain has no incoming file, and is kept.
         suffixes = (*migration_detect.SHELLS, migration_detect.INCOMING)
         return host.adopt_orphans({info.uuid for info in found if info.name.endswith(suffixes)})
 
@@ -495,7 +499,7 @@ class XenHypervisor:
         domains = self._xl_domains()
 
         def new_domain(info: DomainInfo, directory: Path) -> PausedDomain:
-            # With the copy's own directory, so that it reaches no record of a guest.
+            # The restorer gets the copy's own directory, so that it cannot change the records of a real guest.
             restorer = XenRestorer(domains, directory, FailoverLog(OwnershipStore(directory)), shell=ReplicaShell)
             return restorer.candidates(replace(info, uuid=directory.name))[0]
 
@@ -511,7 +515,9 @@ class XenHypervisor:
     # ------------------------------------------------------------ internals
 
     def _require_evidence(self) -> None:
-        """Only checkpoints and replicas need this. Queries and the recovery of a guest must work on any release."""
+        """Raise HypervisorError unless this Xen was tested in the lab, passes the self-test, or is allowed by an unsafe
+        option. Only checkpoints and replicas need this check: queries and recovery must work on any release.
+        """
         if not self._allow.untested:
             tested_releases.require(self._libs, self._version, self._run_dir)
 
@@ -588,8 +594,9 @@ class XenHypervisor:
             )
 
     def _has_no_configuration(self, domid: int) -> bool:
-        """Return whether `xl list -l` omits the domain for good. It queries an HVM guest's QEMU for the vCPUs
-        (libxl_retrieve_domain_configuration()), and prints the same after a failure as during the domain's creation.
+        """Return whether `xl list -l` will never list the domain again, because it is HVM and its QEMU has exited. xl
+        queries QEMU for the vCPUs (libxl_retrieve_domain_configuration()). If that fails, its output is the same as for
+        a domain that is still being created.
         """
         state = ffi.new("struct xen_dominfo *")
         if lib.xen_domain_state(self._libs, domid, state) or not lib.xen_has_emulator(state):
@@ -598,7 +605,7 @@ class XenHypervisor:
             return device_model.has_exited(store, domid)
 
     def _is_paused(self, info: DomainInfo) -> bool:
-        """Raises NoSuchDomainError if the domid no longer belongs to this guest."""
+        """Return whether the domain is paused. Raises NoSuchDomainError if its domid is no longer this guest's."""
         for found in self._xl_domains().all_of(info.uuid):
             if found.domid == info.domid:
                 return found.paused
@@ -616,7 +623,7 @@ def _volumes_of(info: DomainInfo) -> dict[str, Path]:
 
 
 def _monitor_of(info: DomainInfo) -> Path:
-    """Return the QMP socket that libxl uses. An engine occupies the other one."""
+    """Return the path of the QMP socket that libxl uses for the guest's QEMU. An engine occupies the second socket."""
     return Path(EMULATORS.decode(), f"qmp-libxl-{info.domid}")
 
 

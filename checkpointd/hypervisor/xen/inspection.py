@@ -171,7 +171,9 @@ def _free_memory(xen: _Xen) -> int:
 
 
 def mapping_limit(nr_pfns: int, wanted: int | None) -> int:
-    """Return Domain.mapping_limit() for a guest of this size. It is at most what one process can map."""
+    """Return how many bytes of a guest with `nr_pfns` pages an engine may keep mapped. `wanted`: the requested bytes;
+    None selects the default. The result is at most what one process can map.
+    """
     if wanted is None:
         wanted = max(nr_pfns, EXTENT_PAGES) * PAGE_SIZE if is_pv_dom0() else MAPPED_WITH_MEMORY
     return min(wanted, mappable())
@@ -205,9 +207,9 @@ def _probe_dirty_log(xen: _Xen, domid: int) -> Problem | None:
     """Enable and disable the dirty log, to check that it is available.
 
     If the log is in use, ENABLE fails without effect. An engine that starts during the probe gets an error and loses
-    nothing. A save or migration does not: on EINVAL, libxenguest disables the log and enables its own (xg_sr_save.c,
-    enable_logdirty()), which must stay enabled. So check for a save both before ENABLE and before OFF. A small race
-    remains between the second check and OFF.
+    nothing. A save or migration gets no error: on EINVAL, libxenguest disables the log and enables its own
+    (xg_sr_save.c, enable_logdirty()), which must stay enabled. So check for a save both before ENABLE and before OFF. A
+    small race remains between the second check and OFF.
     """
     if saver := migration_detect.helper_of(domid):
         return _in_use_by(saver)
@@ -280,7 +282,9 @@ def _policy(xen: _Xen, get: Callable[..., int], whose: int) -> CpuPolicy:
 
 
 def cpu_policy(leaves: Mapping[tuple[int, int], Mapping[str, int]], arch_caps: int) -> CpuPolicy:
-    """Make a policy from the registers a to d of each leaf and subleaf, and from MSR_ARCH_CAPABILITIES."""
+    """Build a CpuPolicy from CPUID and MSR values. `leaves`: the registers "a" to "d" by (leaf, subleaf). `arch_caps`:
+    the value of MSR_ARCH_CAPABILITIES.
+    """
 
     def word(leaf: int, subleaf: int, register: str) -> int:
         return leaves.get((leaf, subleaf), {}).get(register, 0)

@@ -37,8 +37,8 @@ from checkpointd.util.problem import Problem
 
 _DEVICE_CHECKS: Final = {DISK: "disk", NETWORK: "output", **dict.fromkeys(PASSTHROUGH, "passthrough")}
 _NO_DEVICE: Final = {"disk": "None.", "output": "The guest has no network interface.", "passthrough": "None."}
-# dom0 cannot detect a disk that the guest attaches over the network, so every guest that suspends itself, and has a
-# vif and no disk, gets this.
+# dom0 cannot detect a disk that the guest attaches over the network, so every guest that suspends itself, and has a vif
+# and no disk, gets this warning.
 _POSSIBLE_NETWORK_DISK: Final = warning(
     "disk",
     "possible-network-disk",
@@ -77,7 +77,7 @@ class GuestFacts:
 
 
 def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
-    """Query Xen, xl and xenstore. Does not affect the guest. Raises HypervisorError."""
+    """Collect the facts for evaluate() from Xen, xl and xenstore. Does not affect the guest. Raises HypervisorError."""
     left = engine_state.load(run_dir, info.domid)
     engine = EngineFacts(left.engine.pid, left.engine_running) if left else None
     attached = engine is not None and engine.alive
@@ -116,7 +116,9 @@ def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
 
 
 def _state(flags: int, *, attached: bool) -> str:
-    """Return DomainFacts.state for a Xen guest. One that its engine has suspended counts as running."""
+    """Translate Xen's domain `flags` to "running", "paused", "suspended", "crashed" or "ended". If an engine is
+    `attached`, a suspended guest counts as running.
+    """
     end = end_reason(flags)
     if end is not None:
         return "crashed" if end is EndReason.CRASH else "ended"
@@ -128,7 +130,9 @@ def _state(flags: int, *, attached: bool) -> str:
 def check_release(
     version: XenVersion, loaded: Sequence[str], self_test_error: CheckpointdError | None, allow: UnsafeOptions
 ) -> CheckResult:
-    """Report the evidence that the backend works on this Xen. `loaded`: the file names of its libraries. Pure."""
+    """Return the check of this Xen release: it passes if the release was tested in the lab or has passed the self-test.
+    `loaded`: the file names of Xen's libraries, for the message. Pure.
+    """
     name = "hypervisor"
     libraries = f" Libraries: {', '.join(loaded)}." if loaded else ""
     if version.tested:
@@ -142,7 +146,9 @@ def check_release(
 
 
 def evaluate(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int) -> DomainFacts:
-    """Run the checks of a guest. `interval_ns`: the longest time between two epochs. Pure."""
+    """Check from these facts whether a guest can be protected. `interval_ns`: the longest time between two epochs.
+    Pure.
+    """
     return DomainFacts(
         domain.info,
         domain.state,
@@ -275,7 +281,9 @@ def _supported_device(name: str, device: Device) -> CheckResult:
 
 
 def _policers(domain: GuestFacts, interval_ns: int) -> Iterator[CheckResult]:
-    """Warn about a policer whose burst is shorter than two intervals. The second one is for an epoch that is late."""
+    """Warn about each tc policer on the guest's vifs whose burst is shorter than two checkpoint intervals. An epoch's
+    packets are released together, and the second interval allows for a late epoch.
+    """
     for name, burst_ns in domain.policers.items():
         if burst_ns < 2 * interval_ns:
             yield warning(

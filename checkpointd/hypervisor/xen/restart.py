@@ -1,7 +1,7 @@
-"""Restarts a guest that is not in a cluster yet with a configuration that allows its protection.
+"""Restarts a guest that is not in a cluster yet, with a configuration that allows its protection (`protect --restart`).
 
-The guest's file and its autostart change only once the new domain is up. Until then, `xl create` and a reboot of the
-host start the guest as it was.
+The guest's xl configuration file and its autostart link change only once the new domain is up. Until then, `xl create`
+and a reboot of the host start the guest as it was.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ def plan(
     restart: bool,
     virtio: bool,
 ) -> Conversion:
-    """See Hypervisor.plan_conversion()."""
+    """Return the edits of the guest's xl file that its protection needs, and whether they need a restart. Changes
+    nothing. See Hypervisor.plan_conversion() for the arguments and errors.
+    """
     running, file = json.loads(info.restore_config), config_file.find(info)
     restart |= virtio and not is_virtio(running)
     if file is None:
@@ -83,7 +85,7 @@ def plan(
         if lifecycle.decide(info.restore_config, lib.XEN_SHUTDOWN_POWEROFF).action != lifecycle.ShutdownAction.DESTROY:
             raise UnsupportedGuestError(f"{info.name} has on_poweroff set. Remove that, and restart the guest with xl.")
         settings |= conversion.needed(text, config, virtio=converts)
-        # The CPU of a PV domain is another one than Xen offers to the other types.
+        # A PV domain has a different CPU policy than it gets after its conversion to PVH or HVM.
         cpu = replace(info.host_cpu, leaves=info.host_cpu.native) if running["c_info"]["type"] == "pv" else info.cpu
         if not all(cpu.fits(host) for host in cpus if host.vendor == cpu.vendor):
             settings["cpuid"] = cpuid_setting(cpu, (info.host_cpu, *cpus), parsed).removeprefix("cpuid=")
@@ -109,8 +111,8 @@ def plan(
 def _redefine(
     hypervisor: Hypervisor, info: DomainInfo, text: str, path: Path, allowed: AllowLists
 ) -> tuple[DomainInfo, list[CheckResult]]:
-    """Return the guest of a file. If this host denies some settings, return it without them, and with the refusal. So
-    the standbys can still check the rest.
+    """Return the guest that the xl configuration `text` defines, and this host's refusals. If this host denies some
+    settings, the guest is returned without them, so that the standbys can still check the rest.
     """
     try:
         return hypervisor.redefine(info, Edit(xl_config=text)).info, []
@@ -148,7 +150,9 @@ def _missing_boot_files(info: DomainInfo, path: Path) -> Iterator[CheckResult]:
 
 
 def _unstored(info: DomainInfo, text: str) -> conversion.Settings:
-    """Return the settings with which the guest runs, if an agent has restarted it and has failed before store()."""
+    """Return the settings that the running guest has, but that are missing from its xl file `text`. That happens if an
+    agent has restarted the guest with them, and has failed before store(). Otherwise the result is empty.
+    """
     running = info.restore_config
     with suppress(HypervisorError, KeyError):  # a guest that needs no restart needs no valid file
         parsed = config_diff.with_macs_of(running, config_file.parse(text, info.uuid))
@@ -177,7 +181,9 @@ def _require_bootable(name: str, config: Mapping[str, Any]) -> None:
 
 
 def _advice(name: str, config: Mapping[str, Any]) -> str:
-    """Return Conversion.advice."""
+    """Return the operator's advice on the guest's type: how to convert it to virtio, or why that is impossible. "": it
+    is already a virtio guest.
+    """
     if is_virtio(config):
         return ""
     for obstacle in conversion.virtio_obstacles(config, _first_sector(config)):
@@ -189,15 +195,15 @@ def _advice(name: str, config: Mapping[str, Any]) -> str:
 
 
 def _autostart(info: DomainInfo) -> Path | None:
-    """Return the file from which xendomains creates the guest."""
+    """Return the file in /etc/xen/auto from which xendomains starts the guest at boot; None: there is none."""
     directory = config_file.DIRECTORY / "auto"
     found = autostart.starts_at_boot(info.uuid, info.name, [directory])
     return found if found and found.parent == directory else None
 
 
 def store(info: DomainInfo, planned: Conversion) -> str:
-    """Write the guest's file, and end its autostart. Return the path of the former file; "": it is unchanged. Raises
-    StateError.
+    """Write the planned xl configuration file, and remove the guest from xendomains' autostart. Returns the path of the
+    old file's backup; "": the file is unchanged. Raises StateError.
     """
 
     def unused(path: Path) -> Path:
@@ -227,7 +233,9 @@ def store(info: DomainInfo, planned: Conversion) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """One restart. The methods raise HypervisorError."""
+    """Restarts one guest with a new configuration, or with its old one if that fails. The methods raise
+    HypervisorError.
+    """
 
     hypervisor: Hypervisor
     old: DomainInfo  # from find()

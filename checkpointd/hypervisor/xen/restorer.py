@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 
 
 class XenRestorer:
-    """Implements Restorer for one guest.
+    """Keeps one guest's replica in a paused domain, and promotes that domain at a failover. Implements Restorer.
 
     There are never two domains of one guest: none is built while another local domain has its UUID. The exception is
     a paused domain that an earlier secondary process left behind, which is destroyed first. The *incoming* file
@@ -61,13 +61,13 @@ class XenRestorer:
         shell: Callable[[ShellHost, str], PausedDomain] | None = None,
         disks: IncomingDisks | None = None,
     ) -> None:
-        """`incoming_files`: RUN_DIR/xen, which is emptied at boot.
-        `context_check`: None accepts every context. `shell` gets the UUID of a guest that can have one; None: xl
-        receives every guest. `disks`: None leaves them to the hotplug script.
+        """Create no domain yet. `incoming_files`: RUN_DIR/xen, which is emptied at boot. `context_check`: None accepts
+        every HVM context. `shell` returns the shell for a guest's UUID; None: every replica is restored through xl.
+        `disks` creates the disk devices in a promotion; None: the hotplug script does.
         """
         self._domains = domains
         self._vm_host = ShellHost(domains, incoming_files, failover_log)
-        self._vm: XenSecondaryVm | None = None  # the last one; the replica has no domain until it is closed
+        self._vm: XenSecondaryVm | None = None  # the latest; the replica has no domain until this VM is closed
         self._shell = shell
         self._disks = disks
         self._allowed = allowed
@@ -76,7 +76,7 @@ class XenRestorer:
         self._failover_log = failover_log
         self._limits = limits or XlTimeouts()
         self._clock = clock
-        self._memory: ReplicaDomain | None = None  # the last one
+        self._memory: ReplicaDomain | None = None  # from the latest open_memory()
         self._static = b""
 
     def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
@@ -92,7 +92,9 @@ class XenRestorer:
             self._context_check.cancel()
 
     def candidates(self, info: DomainInfo) -> list[PausedDomain]:
-        """Return the kinds of domain that can hold the guest, not yet created, the fastest to promote first."""
+        """Return the domains that could hold the replica, in order of preference: a shell if the guest can have one,
+        and then an xl receiver. None of them is created yet.
+        """
         receiver = XlReceiver(self._domains, info.uuid, limits=self._limits)
         if self._shell is not None and can_have_shell(str(info.config["xl"])):
             return [self._shell(self._vm_host, info.uuid), receiver]
@@ -124,7 +126,9 @@ class XenRestorer:
         return self._vm
 
     def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
-        """See Restorer. If a domain that was created in advance fails, a new one is tried at once."""
+        """Promote the replica, and return `info` with the guest's domid; see Restorer. If the domain that was created
+        in advance fails, the replica is moved to a new domain, which is promoted at once.
+        """
         if not replica.is_complete:
             raise StateError(
                 "Cannot start the guest: the replica does not hold a complete epoch. This is an internal error. "

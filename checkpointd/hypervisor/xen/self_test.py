@@ -1,6 +1,6 @@
 """The self-test: runs the engine's C code against a scratch domain with known behaviour (scratch/hypercall_guest.py).
 
-It shows that this Xen and its libraries behave as that code requires. It does not cover device models, backends, the
+It shows that this Xen and its libraries behave as the C code requires. It does not cover device models, backends, the
 extended processor state, or a restore by xl.
 """
 
@@ -61,7 +61,7 @@ class _SelfTest:
     """The steps of the self-test, in their order."""
 
     def __init__(self, libs: Any, domid: int, stack: ExitStack) -> None:
-        """Attach to the paused domain as an engine does. `stack` detaches."""
+        """Attach to the paused scratch domain as an engine does. Closing `stack` detaches from it."""
         self._libs, self._domid = libs, domid
         self._store = stack.enter_context(closing(Xenstore(libs)))
         self._program = stack.enter_context(closing(Program(libs, domid)))
@@ -79,7 +79,7 @@ class _SelfTest:
         self._counter = ffi.cast("uint32_t *", page[0])
 
     def cpu_policy(self, version: XenVersion) -> None:
-        """Xen accepts the CPU policy that it has reported. This is possible only before the domain has run."""
+        """Check that Xen accepts the CPU policy that it has reported. The domain must not have run yet."""
         buffer = ffi.new("uint8_t[]", STATIC_RECORDS_MAX)
         size = lib.xen_static_records(self._domain, version.major, version.minor, buffer, len(buffer))
         cpuid, msrs = cpu_policy(bytes(ffi.buffer(buffer, check(size, "Cannot read the CPU policy"))))
@@ -111,7 +111,9 @@ class _SelfTest:
         _require(self._type(_HOLE) == PageType.XTAB, "A page without memory is not reported as such.")
 
     def dirty_log(self) -> None:
-        """The log has exactly the guest's writes and the canaries, and a mapping shows those writes."""
+        """Check that the dirty log has a page that the guest writes, and neither a cleaned nor an unwritten one, and
+        that a mapping shows the write.
+        """
         self._harvest(lib.CK_HARVEST_CLEAN)
         _require(COUNTER not in self._harvest(lib.CK_HARVEST_PEEK), "Cleaning the dirty log leaves a page dirty.")
         self._program.xen_version()
@@ -121,7 +123,7 @@ class _SelfTest:
         _require(self._counter[0] == self._program.calls, "A mapping does not show a write of the guest.")
 
     def checkpoint(self) -> None:
-        """Suspend, read the log and the context, change a register, and resume."""
+        """Test a checkpoint: suspend the domain, read its dirty log and context, change a register, and resume."""
         self._suspend()
         _require(COUNTER in self._harvest(lib.CK_HARVEST_FINAL), "The final dirty log misses a write of the guest.")
         kept = self._harvest(lib.CK_HARVEST_FINAL | lib.CK_HARVEST_CLEAN)
@@ -142,7 +144,7 @@ class _SelfTest:
         _require(self._program.ebp == ebp, "The guest does not continue with the HVM context that was loaded.")
 
     def ballooning(self) -> None:
-        """Xen notifies the ioreq server of a page that the guest releases."""
+        """Check that Xen notifies the ioreq server when the guest releases a page, and that the page is then gone."""
         _require(not self._p2m_changed(), "The memory map is reported as changed, although it is not.")
         requests = lib.xen_p2m_requests(self._domain)
         _require(self._program.release(UNUSED), "The guest cannot release a page.")
@@ -150,7 +152,7 @@ class _SelfTest:
         _require(self._p2m_changed() and self._type(UNUSED) == PageType.XTAB, "A released page still has memory.")
 
     def _suspend(self) -> None:
-        """The program has no xenstore driver, so this thread acknowledges the request in its place."""
+        """Suspend the scratch domain. Its program has no xenstore driver, so this thread acknowledges the request."""
         node = f"/local/domain/{self._domid}/control/shutdown"
         with ThreadPoolExecutor(1) as pool:
             suspend = pool.submit(lib.xen_suspend, self._domain, int(hypercall_guest.TIMEOUT * 1e9))

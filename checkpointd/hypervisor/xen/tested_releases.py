@@ -21,7 +21,7 @@ from checkpointd.util.fs import make_private_directory
 
 log = logging.getLogger(__name__)
 
-# The files of versions.SYSFS that identify a build. A Xen that was linked without a build ID has the others.
+# The files of versions.SYSFS that identify a build. A Xen without a build ID still has the other three.
 _BUILD: Final = ("version/extra", "properties/buildid", "properties/changeset", "compilation/compile_date")
 
 
@@ -51,7 +51,9 @@ def require(libs: Any, version: versions.XenVersion, run_dir: Path) -> None:
 def identity(
     version: versions.XenVersion, sys_hypervisor: Path = versions.SYSFS, process: Path = libraries.SELF
 ) -> str:
-    """Return a digest of all that the self-test has run against. The libraries must be open. Raises OSError."""
+    """Return a digest of Xen's build, its loaded libraries and the backend's C code, under which a pass of the
+    self-test is stored. The libraries must be open. Raises OSError.
+    """
     parts = [str(version).encode(), ffi.string(lib.CK_SOURCE_HASH)]
     for name in _BUILD:
         with suppress(OSError):

@@ -1,7 +1,7 @@
 """Disconnects the backends of a paused domain's devices, and prepares them for the guest's next connection.
 
-This writes the frontends' states in the guest's place. No hotplug script runs, so vifs and disks keep their host side.
-Source: Xen, public/io/xenbus.h; Linux, frontend_changed() of xen-blkback and xen-netback.
+This module writes the frontends' xenbus states on behalf of the guest. No hotplug script runs, so vifs and disks keep
+their host side. Source: Xen, public/io/xenbus.h; Linux, frontend_changed() of xen-blkback and xen-netback.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class _Device:
 
 
 class Backends:
-    """The backends of one domain, except its consoles. The methods raise HypervisorError."""
+    """Closes and reopens the backends of one domain's devices, except its consoles. Methods raise HypervisorError."""
 
     def __init__(self, libs: Any, store: Xenstore, domid: int, waiter: Waiter) -> None:
         self._libs = libs
@@ -60,8 +60,8 @@ class Backends:
         self._wait(self._devices, INIT_WAIT)
 
     def _revoke_grants(self) -> bool:
-        """Revoke the grants if none is mapped. Otherwise close the disks again: with requests in flight, blkback
-        reports Closed but keeps its ring mapped.
+        """Revoke the guest's grants and return True if none is mapped. Otherwise close the disks again and return
+        False: with requests in flight, blkback reports Closed but keeps its ring mapped.
         """
         mapped = lib.xen_revoke_grants(self._libs, self._domid)
         if mapped == -errno.EOPNOTSUPP:

@@ -13,10 +13,10 @@ LAST_POLL = 0.02  # s; the interval doubles up to this, so that polling leaves d
 
 
 class Waiter:
-    """Polls for conditions on one thread. interrupt() is thread-safe."""
+    """Polls for the conditions of a rollback, with a timeout. One thread waits, and any thread may call interrupt()."""
 
     def __init__(self, domid: int, timeout: float) -> None:
-        """`timeout`: seconds for each wait."""
+        """Set the `timeout` of each wait, in seconds. `domid` is only for error messages."""
         self._domid = domid
         self._timeout = timeout
         self._interrupted = threading.Event()
@@ -32,7 +32,7 @@ class Waiter:
 
     def until(self, condition: Callable[[], object], failure: str) -> None:
         """Poll until `condition` returns a true value. Raises HypervisorError at the timeout or after interrupt().
-        `failure` completes "... failed: ", and is followed by the timeout.
+        `failure` is the cause for the timeout's message, such as "xenstored did not reconnect".
         """
         deadline, interval = time.monotonic() + self._timeout, FIRST_POLL
         while True:

@@ -19,10 +19,10 @@ AUDIT_PAGES = 128  # compared in each rollback; a fraction of the pages that a r
 
 
 class DomainMemory:
-    """The memory of one shell domain. Its methods need the domain paused, and raise HypervisorError."""
+    """Resets the memory of one paused shell to a replica's image. The methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int, rings: Collection[int], waiter: Waiter) -> None:
-        """`rings`: the pfns that dom0's daemons have mapped. They are never freed, written or compared."""
+        """Change nothing yet. `rings`: the pfns that dom0's daemons map, which are never freed, written or compared."""
         self._libs = libs
         self._domid = domid
         self._rings = rings
@@ -41,14 +41,14 @@ class DomainMemory:
         return int(info.tot_pages)
 
     def before_soft_reset(self) -> None:
-        """Allow the page that a soft reset allocates. The next restore() frees it."""
+        """Raise the domain's memory limit for the page that a soft reset allocates. restore() frees that page."""
         self._limit(self.pages)
         self._reset = True
 
     def restore(self, image: int, populated: Bitmap, changed: Bitmap) -> None:
-        """Populate exactly the pfns in `populated`, and copy from the address `image` the pages that are new, in
-        `changed` or written by the domain. Backends must have unmapped their grants, because only that logs their
-        writes.
+        """Make the domain's memory equal to the replica at the address `image`. Populates exactly the pfns in
+        `populated`, and copies the pages that are new, in `changed`, or written by the domain. Backends must have
+        unmapped their grants, because their writes enter the dirty log only then.
         """
         if self._held is None:
             check(lib.xen_log_enable(self._libs, self._domid), f"Cannot enable the dirty log of domain {self._domid}")
@@ -79,7 +79,9 @@ class DomainMemory:
         return []
 
     def forbid_allocations(self) -> None:
-        """Set the memory limit to 0. Call this before the domain runs."""
+        """Set the memory limit to 0, so that the domain gets no frames that the dirty log would miss. Call this before
+        the domain runs.
+        """
         check(lib.xen_limit_memory(self._libs, self._domid, 0), f"Cannot limit the memory of domain {self._domid}")
 
     def _populate(self, wanted: Bitmap) -> Bitmap:
@@ -101,7 +103,7 @@ class DomainMemory:
         return unknown
 
     def _free_outside(self, most: int | None) -> None:
-        """Free the pfns that are not wanted. `most`: an upper bound on their number, which ends the search early."""
+        """Free the domain's pages that the replica does not have. Stops after `most` pages; None: no limit."""
         freed = 0
         for pfns in self._batches(self._outside):
             if most is not None and freed >= most:
@@ -112,7 +114,7 @@ class DomainMemory:
             )
 
     def _populate_missing(self, candidates: Bitmap) -> Bitmap:
-        """Populate the candidates that have no memory, and return them."""
+        """Allocate memory for each pfn in `candidates` that has none, and return those pfns."""
         added = Bitmap(candidates.nr_bits)
         for pfns in self._batches(candidates):
             found = check(
@@ -132,7 +134,9 @@ class DomainMemory:
         return dirty
 
     def _complement(self, wanted: Bitmap) -> Bitmap:
-        """Return the other pfns, except the rings. A new shell may have memory beyond the end of the image."""
+        """Return the domain's pfns that are neither in `wanted` nor ring pages. They may extend beyond the end of
+        `wanted`, because a new shell may have memory there.
+        """
         end = ffi.new("uint64_t *")
         check(lib.xen_nr_pfns(self._libs, self._domid, end), f"Cannot query domain {self._domid}")
         everything = Bitmap(max(end[0], wanted.nr_bits))

@@ -1,6 +1,7 @@
 """Rolls a running PVH domain back to a replica's last checkpoint, in place (docs/design/rollback.md).
 
-The domain takes no part. It continues from the checkpoint's suspend as after a migration, and reconnects its devices.
+The rollback needs no cooperation from the guest. The guest continues from the checkpoint's suspend as after a
+migration, and reconnects its devices.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from checkpointd.native import Bitmap
 from checkpointd.util.errors import BUG_HINT, HypervisorError, StateError
 
 TIMEOUT = 30.0  # s for each wait; the longest is for disk requests in flight, and this is Linux's timeout for those
-# s that a guest may run on, in turn, if it was paused within a xenstore request. It needs only microseconds of CPU.
+# s for which a guest runs again, at each attempt, if it was paused within a xenstore request. It needs only
+# microseconds of CPU.
 GRACE = (0.001, 0.004, 0.016, 0.064, 0.256)
 STORE_EVTCHN, CONSOLE_EVTCHN = 2, 18  # HVM parameters, public/hvm/params.h
 
@@ -32,8 +34,8 @@ STORE_EVTCHN, CONSOLE_EVTCHN = 2, 18  # HVM parameters, public/hvm/params.h
 class DomainRollback:
     """Fills a shell domain from a replica, and rolls it back to later checkpoints.
 
-    The shell is a PVH domain that xl has created paused, with stub_kernel(), the guest's devices and vCPUs, and no
-    populate-on-demand. interrupt() and ended() are thread-safe; pause() and unpause() are too, but not against
+    The shell is a PVH domain that libxl has created paused, with stub_kernel(), the guest's devices and vCPUs, and no
+    populate-on-demand. interrupt() and ended() are thread-safe; pause() and unpause() are too, but must not run during
     rollback(). All methods except interrupt() and close() raise HypervisorError.
     """
 
@@ -43,9 +45,9 @@ class DomainRollback:
         self._domid = domid
         self._waiter = Waiter(domid, timeout)
         self._pause_lock = threading.Lock()
-        self._paused = True  # the pause of `xl create -p` is this object's
+        self._paused = True  # the shell is created paused, and this object undoes that pause
         self._has_run = False
-        self._replica: ReplicaView | None = None  # whose `changed` this object has set
+        self._replica: ReplicaView | None = None  # the replica whose `changed` bitmap this object has installed
         self._loader = ContextLoader(libs, domid)
         self._loader.set_cpu_policy(static_records)
         rings = self._loader.rings
@@ -107,7 +109,7 @@ class DomainRollback:
         return end_reason(info.flags)
 
     def close(self) -> None:
-        """Stop following the replica, and disconnect from xenstored. The domain is not changed. Idempotent."""
+        """Stop tracking the replica's changes, and disconnect from xenstored. The domain is unchanged. Idempotent."""
         if self._replica is not None:
             with self._replica.lock:
                 self._replica.changed = None
@@ -117,7 +119,9 @@ class DomainRollback:
     # ------------------------------------------------------------ the old state
 
     def _stop(self) -> None:
-        """Pause the domain, if possible between two xenstore requests. Its output no longer counts, so it may run."""
+        """Pause the domain, if possible between two xenstore requests. If it was within a request, it runs again
+        briefly, which is harmless because its output is discarded.
+        """
         self.pause()
         for seconds in GRACE:
             if self._connection.can_reset():
@@ -127,7 +131,7 @@ class DomainRollback:
             self.pause()
 
     def _disconnect(self) -> None:
-        """End everything that connects the domain's old state to Xen and dom0."""
+        """Reset the domain's event channels, vCPUs and xenstore connection, and close its backends."""
         self._memory.before_soft_reset()
         self._check(lib.xen_soft_reset(self._libs, self._store.handle, self._domid), "reset the event channels")
         self._loader.reset_vcpus()  # no event channel is left to wake those that were idle
@@ -143,7 +147,9 @@ class DomainRollback:
     # ------------------------------------------------------------ the checkpoint
 
     def _restore_memory(self, replica: ReplicaView) -> tuple[int, CheckpointContext]:
-        """Copy pages without the replica's lock, until no commit has intervened. Returns that epoch and its context."""
+        """Copy the replica's pages into the domain, and return the copied epoch and its context. The copy runs without
+        the replica's lock, so it is repeated until no commit has intervened.
+        """
         found: list[tuple[int, CheckpointContext]] = []
 
         def attempt() -> bool:

@@ -44,7 +44,7 @@ BATCH: Final = 64  # frames of one NIC in one receive(), so that the main thread
 
 
 class XenSecondaryVm:
-    """One domain, from its creation until it is promoted or destroyed."""
+    """The domain in which the secondary runs a PVH guest in COLO mode, until it is promoted or destroyed."""
 
     def __init__(
         self,
@@ -55,8 +55,8 @@ class XenSecondaryVm:
         allowed: AllowLists,
         move_replica: Callable[[Callable[[], bool]], None],
     ) -> None:
-        """Create nothing until rollback(). `allowed`: see permissions.require_allowed(). `move_replica` is called
-        before that; see ReplicaDomain.move_to_dom0(). Raises OSError.
+        """Create no domain until the first rollback(). That first calls `move_replica`, which moves the replica's pages
+        to dom0 (ReplicaDomain.move_to_dom0()). `allowed`: see permissions.require_allowed(). Raises OSError.
         """
         self.closed = False  # set when close() has finished, after which the guest may have another domain
         self._host = host
@@ -106,8 +106,8 @@ class XenSecondaryVm:
             self._overlay.unblock()  # the writes that are left in the VM's rings must complete
 
     def drain(self) -> None:
-        """See SecondaryVm. xen-blkback may take a request from its ring at any time after the pause. Such a request
-        waits in the suspended device, and goes to the volume at the promotion.
+        """Pause the VM, and suspend its disk devices once their I/O has reached the overlay. xen-blkback may still take
+        a request from its ring. Such a request waits in the suspended device, and goes to the volume at the promotion.
         """
         self.pause()
         if reason := self.ended():
@@ -120,7 +120,9 @@ class XenSecondaryVm:
             ) from error
 
     def promote(self, info: DomainInfo) -> DomainInfo:
-        """See SecondaryVm. The phases are those of a replica's domain (restorer.py)."""
+        """Make the drained VM the guest: connect it to the volumes and the network, and unpause it. Returns `info` with
+        its domid. Stores the same failover phases as the promotion of a replica (restorer.py). See SecondaryVm.
+        """
         assert self._domain is not None, "drain() was called"
         host, uuid = self._host, info.uuid
         if not self._sealed:
@@ -128,7 +130,7 @@ class XenSecondaryVm:
             self._sealed = True
             failpoints.point("xl.sealed")
         for port in self._ports.values():
-            port.close()  # it would restore the isolation
+            port.close()  # an open port would restore the isolation
         host.convert(uuid, self._domid)
         failpoints.point("xl.finished")
         host.failover_log.finish(uuid)
@@ -162,8 +164,8 @@ class XenSecondaryVm:
             self.closed = True
 
     def _is_guest(self) -> bool:
-        """Return whether the domain must outlive this object. From SEALED on it is the only copy of the guest, and the
-        next process can finish its promotion.
+        """Return whether close() must keep the domain, because its promotion has reached the phase SEALED. It is then
+        the only copy of the guest, and the next process can finish the promotion.
         """
         return self._finished or (self._sealed and not self.ended())
 
@@ -220,7 +222,7 @@ class XenSecondaryVm:
     def receive(self) -> list[tuple[int, bytes]]:
         if self._store is not None:
             self._store.fired()
-        # Only its own interfaces count. Otherwise a guest that keeps reconnecting a vif would use up this one's time.
+        # Only this VM's interfaces are checked. Otherwise another guest could delay it by reconnecting a vif often.
         indexes = [index for port in self._ports.values() for index in port.indexes]
         if self._links is not None and self._links.clear(indexes):
             for port in self._ports.values():

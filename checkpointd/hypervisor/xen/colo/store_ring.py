@@ -31,7 +31,7 @@ _INDICES = 1 << 32  # ring indices wrap around
 
 
 class StorePage:
-    """The shared page (struct xenstore_domain_interface), from the guest's side. Its content is untrusted."""
+    """The guest's side of its xenstore ring page (struct xenstore_domain_interface). The content is untrusted."""
 
     def __init__(self, page: memoryview) -> None:
         self._bytes = page
@@ -48,7 +48,7 @@ class StorePage:
         return end == 0
 
     def send(self, message: bytes) -> bool:
-        """Append a request, unless the ring has no space for it."""
+        """Append a request to the ring. Returns False, and writes nothing, if the ring has no space for it."""
         end = self.fields[REQ_PROD]
         if (end - self.fields[REQ_CONS]) % _INDICES + len(message) > RING_SIZE:
             return False
@@ -58,7 +58,7 @@ class StorePage:
         return True
 
     def unread(self) -> bytes:
-        """Return the replies and events in the ring."""
+        """Return the bytes of the replies and watch events in the ring, without consuming them."""
         start = self.fields[RSP_CONS]
         return self._read(_REPLIES, start, min((self.fields[RSP_PROD] - start) % _INDICES, RING_SIZE))
 
@@ -70,10 +70,12 @@ class StorePage:
 
 
 class StoreConnection:
-    """One domain's connection. The methods need the domain paused, and raise HypervisorError."""
+    """Resets one domain's connection to xenstored. The methods need the domain paused, and raise HypervisorError."""
 
     def __init__(self, libs: Any, store: Xenstore, domid: int, pfn: int, waiter: Waiter) -> None:
-        """The domain must not have run yet, because it can overwrite the features that xenstored has announced."""
+        """Read from the ring at `pfn` whether xenstored supports a reconnection. The domain must not have run yet,
+        because the guest can overwrite that flag.
+        """
         self._libs = libs
         self._store = store
         self._domid = domid
@@ -106,8 +108,8 @@ class StoreConnection:
                 introduce()
 
     def _reset_watches(self, page: StorePage, wake: Callable[[], object]) -> None:
-        """Send XS_RESET_WATCHES, and consume the ring up to the end of the reply. `wake` makes xenstored read the
-        ring, which only the guest could notify it of.
+        """Send XS_RESET_WATCHES, and consume the ring up to the end of the reply. `wake` makes xenstored read the ring,
+        in place of the event that only the guest could send.
         """
         ident = secrets.randbits(32)  # the guest cannot have prepared this reply
         request = HEADER.pack(RESET_WATCHES, ident, 0, 1) + b"\0"

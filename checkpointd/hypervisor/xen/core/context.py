@@ -1,4 +1,4 @@
-"""Reads a checkpoint's records other than memory, and prepares its HVM context for a domain that has run (pure).
+"""Parses a checkpoint's CPU and platform records, and prepares its HVM context for a domain that has run (pure).
 
 Source: Xen, public/arch-x86/hvm/save.h.
 """
@@ -21,7 +21,7 @@ _END, CPU_RECORD, _MSRS = 0, 2, 20  # HVM_SAVE_CODE(END), HVM_SAVE_CODE(CPU), CP
 
 @dataclass(frozen=True, slots=True)
 class CheckpointContext:
-    """The tail records of an epoch."""
+    """The CPU and platform state of a checkpoint: the TSC, HVM parameter and HVM context records that end an epoch."""
 
     tsc: TscInfo
     params: dict[int, int]  # the HVM parameters that are not 0
@@ -29,7 +29,7 @@ class CheckpointContext:
 
     @classmethod
     def parse(cls, records: bytes) -> CheckpointContext:
-        """Raises HypervisorError if a record is missing or malformed."""
+        """Parse the records that end an epoch. Raises HypervisorError if a record is missing or malformed."""
         try:
             bodies = dict(split_records(records))
             return cls(
@@ -56,8 +56,8 @@ def with_msrs_cleared(context: bytes, current: bytes) -> bytes:
     """Return `context` with entries that first clear the MSRs of the domain's `current` context. Raises
     HypervisorError.
 
-    A context omits the MSRs that are 0, so loading it would keep the domain's values. A fixed list of MSRs would not
-    do: Xen rejects those that are not in the guest's CPU policy.
+    A saved context omits the MSRs that are 0, so loading it unchanged would keep the domain's old values for them. A
+    fixed list of MSRs would not do: Xen rejects those that are not in the guest's CPU policy.
     """
     cleared = b""
     for kind, vcpu, body in entries(current):

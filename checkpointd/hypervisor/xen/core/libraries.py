@@ -16,8 +16,8 @@ _MAPPING: Final = re.compile(
 
 
 def loaded(process: Path = SELF) -> dict[Path, Path]:
-    """Map the path of each loaded library to a file with its content. That file is the one in use, even if an upgrade
-    has replaced it since, and only root may read it. Raises OSError.
+    """Map the path of each Xen library that `process` has loaded to its entry in /proc/PID/map_files. The entry has the
+    loaded content even if an upgrade has replaced the library, and only root may read it. Raises OSError.
     """
     maps = (process / "maps").read_text(encoding="utf-8", errors="replace")
     return {Path(path): process / f"map_files/{start}-{end}" for start, end, path in _MAPPING.findall(maps)}

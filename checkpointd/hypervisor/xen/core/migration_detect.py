@@ -18,7 +18,7 @@ INCOMING: Final = "--incoming"
 AWAY: Final = "--migratedaway"
 # The name suffix of COLO's secondary VM, until its promotion (colo/secondary_vm.py).
 SECONDARY_VM: Final = "--secondary-vm"
-# That of the paused domain with a PVH guest's replica (shell/replica.py).
+# The name suffix of the paused domain with a PVH guest's replica (shell/replica.py).
 REPLICA_SHELL: Final = "--replica-shell"
 SHELLS: Final = (SECONDARY_VM, REPLICA_SHELL)
 # `xl list` shows this while xl creates or destroys a domain. Destruction lasts until all memory is freed.
@@ -26,9 +26,9 @@ NAMELESS: Final = "(null)"
 
 
 def is_guest(name: str, *, promoted: bool) -> bool:
-    """Return whether `name` is that of a guest, and not of an incoming or migrated-away copy or a shell. A
-    promoted guest may keep the INCOMING suffix if another domain has its name. Raises HypervisorError while the domain
-    has no name.
+    """Return whether the domain name `name` is that of a guest, and not of an incoming or migrated-away copy or a
+    shell. A promoted guest may keep the INCOMING suffix if another domain has its name. Raises HypervisorError while
+    the domain has no name.
     """
     if name == NAMELESS:
         raise HypervisorError(

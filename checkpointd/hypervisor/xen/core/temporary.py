@@ -1,7 +1,7 @@
 """The UUIDs of temporary domains, which belong to one process and never become a guest.
 
-The UUID marks such a domain from its first moment, before it has a name, so that it is never listed as a guest
-(lib.each_domain()). It also identifies the owner. A *handle* is a UUID as 16 bytes.
+The UUID marks such a domain from its creation, before it has a name, so that it is never listed as a guest
+(lib.each_domain()). It also identifies the process that owns the domain. A *handle* is a UUID as 16 bytes.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ _serials = itertools.count()
 
 
 class Kind(enum.Enum):
-    """The value is the first half of the handle. It is random, with the version digit 8 (custom)."""
+    """The purpose of a temporary domain. The value is the first half of its UUID: random, with the version digit 8."""
 
     SCRATCH = bytes.fromhex("c4ec6b01 5c7a 8c41")  # scratch/domain.py
     DRILL = bytes.fromhex("d2111c09 7e35 8b6a")  # drill/copy.py
 
 
 def new_handle(kind: Kind) -> bytes:
-    """Return the handle for a new domain of this process."""
+    """Return a new UUID, as 16 bytes, for a temporary domain of this `kind` that this process owns."""
     pid = os.getpid()
     return bytes(kind.value) + _OWNER.pack(pid, _started(pid) or 0, next(_serials) & 0xFFFF)
 
@@ -48,7 +48,7 @@ def owner_of(handle: bytes) -> tuple[int, ...]:
 
 
 def is_orphan(handle: bytes) -> bool:
-    """Return whether the owner of a temporary domain has exited."""
+    """Return whether the process that owns the temporary domain with this UUID has exited."""
     pid, started, _ = owner_of(handle)
     return _started(pid) != started
 

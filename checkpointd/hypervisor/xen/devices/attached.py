@@ -4,9 +4,9 @@ Devices are read from libxl's list in xenstore, /libxl/DOMID/device/CLASS/ID, wh
 names its backend node, which holds the details.
 
 Device I/O can bypass the checkpoint: disk writes and sent packets are not rolled back when the guest resumes from an
-earlier epoch. Disks must therefore be replicated (disks/), and packets buffered until their epoch is acknowledged
-(devices/net/buffer.py). Persistent grants are refused as well: a backend's writes through a mapped grant enter the
-dirty log only when it is unmapped (xen/common/grant_table.c), so the replica would miss them.
+earlier epoch. Disks must therefore be replicated (devices/block/), and packets buffered until their epoch is
+acknowledged (devices/net/buffer.py). Persistent grants are refused as well: a backend's writes through a mapped grant
+enter the dirty log only when it is unmapped (xen/common/grant_table.c), so the replica would miss them.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Device:
 
 @dataclass(frozen=True, slots=True)
 class DeviceCheck:
-    """The result of check_devices()."""
+    """The problems that check_devices() has found with a guest's devices: the refused ones and the accepted ones."""
 
     refused: tuple[Problem, ...]  # these prevent protection
     unprotected: tuple[Problem, ...]  # these are allowed by an unsafe option, and shown in `status`
@@ -106,7 +106,8 @@ def described_devices(
 ) -> tuple[DomainInfo, tuple[Device, ...]]:
     """Return the result of `describe`, and the devices that the domain had throughout that call.
 
-    A disk that was attached between the two would neither be replicated, nor be detected as a change.
+    The call is repeated if the devices change meanwhile. A disk that was attached between the description and the list
+    of devices would neither be replicated, nor be detected as a change.
     """
     now = devices_of(store, domid)
     while True:
@@ -166,8 +167,8 @@ def _read(store: StoreReader, domid: int, kind: str, ident: str) -> Device:
 
 
 def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: InterfaceProblems | None) -> DeviceCheck:
-    """Check whether the devices allow protection. `obstacles` is None if the guest's output will not be buffered. The
-    result for any other device depends only on its configuration, and so is the same for every command.
+    """Check whether the devices allow protection. `obstacles`: why the output of a vif cannot be buffered, by its
+    interface; None if no output will be buffered. The result for other devices is the same for every command.
     """
     refused: list[Problem] = []
     unprotected: list[Problem] = []
@@ -296,7 +297,9 @@ def unbufferable(devices: Iterable[Device], obstacles: InterfaceProblems) -> lis
 def require_supported(
     devices: Iterable[Device], allow: UnsafeOptions, obstacles: InterfaceProblems | None
 ) -> list[Problem]:
-    """Like check_devices(), but raise UnsupportedGuestError with all refusals, and return only the accepted risks."""
+    """Check the devices with check_devices(), and return the risks that an unsafe option has accepted. Raises
+    UnsupportedGuestError with all refusals, if there are any.
+    """
     result = check_devices(devices, allow, obstacles)
     if result.refused:
         raise UnsupportedGuestError(" ".join(["The guest's devices cannot be protected.", *map(str, result.refused)]))

@@ -1,7 +1,7 @@
 """The process of an HVM guest's device model: its exit, its version, and its use of dom0's memory.
 
-QEMU leaks a timer of 64 bytes whenever it continues a Xen guest (xen_main_loop_prepare), and so at each checkpoint.
-That is 276 MB a day at 50 checkpoints a second.
+QEMU leaks a timer of 64 bytes whenever it continues a Xen guest (xen_main_loop_prepare), and so at each full epoch.
+That is 276 MB a day at 50 full epochs a second.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.xen.core.lib import Xenstore
 
 MIN_BYTES: Final = 128 * MIB  # replacing a smaller QEMU would free little
-LOW_SHARE: Final = 0.2  # of dom0's memory. Many device models can exhaust it together, while each is small
+LOW_SHARE: Final = 0.2  # of dom0's memory; less is low. Many small device models can exhaust it together
 RENEWAL_MARGIN: Final = 1.5  # 43 MiB or more before the warning: hours, in which ten guests can move in turn
-# s; a guest whose QEMU is large from its start must not move all the time. The leak adds 69 MB in this time.
+# s; the minimum age of a QEMU that is replaced, so that a guest whose QEMU is large from its start does not switch over
+# all the time. The leak adds 69 MB in this time.
 RENEWAL_AGE: Final = 6 * 3600.0
 GREETING_TIMEOUT: Final = 10.0  # s; QEMU serves one client at a time, and libxl allows each of its commands this long
 _REPLY_MAX: Final = 1 << 20  # bytes; query-block returns about 1 KiB per disk
@@ -42,16 +43,17 @@ def pid_of(store: Xenstore, domid: int) -> int:
 
 
 def has_exited(store: Xenstore, domid: int) -> bool:
-    """Return whether that QEMU is known to have exited. Raises HypervisorError.
+    """Return whether the domain's QEMU is known to have exited. Raises HypervisorError.
 
-    `xl destroy` pauses a domain before it kills QEMU. So this is a fault only if the domain is not paused afterwards.
+    `xl destroy` pauses a domain before it kills QEMU. So an exit is a fault only if a later query shows that the domain
+    is not paused.
     """
     pid = pid_of(store, domid)
     return pid != 0 and is_exiting(pid)
 
 
 def kill(store: Xenstore, domid: int) -> None:
-    """Kill the QEMU of a paused domain that is about to be destroyed. libxl only sends SIGHUP, so one that hangs would
+    """Kill the QEMU of a paused domain that is about to be destroyed. libxl only sends SIGHUP, so a hung QEMU would
     keep the guest's memory and volumes. Raises HypervisorError.
     """
     pid = pid_of(store, domid)
@@ -75,8 +77,8 @@ def running_version(monitor: Path) -> str:
 
 
 def has_unversioned_machine(config: str) -> bool:
-    """Return whether libxl starts this guest with the alias `pc`, which is another machine in each release series of
-    QEMU. The alias `xenfv` and the machine of a virtio guest do not change. `config`: libxl's JSON.
+    """Return whether libxl starts this guest with the QEMU machine `pc`, an alias for a different machine type in each
+    release series. The alias `xenfv` and the machine of a virtio guest do not change. `config`: libxl's JSON.
     """
     fields = json.loads(config)
     hvm = fields.get("b_info", {}).get("type.hvm", {})
@@ -84,8 +86,8 @@ def has_unversioned_machine(config: str) -> bool:
 
 
 def qmp_lines(connection: socket.socket, timeout: float) -> Iterator[bytes]:
-    """Yield lines for `timeout` s, and then raise OSError. The socket's timeout is not enough: a guest can cause
-    endless events.
+    """Yield the lines that QEMU sends on a QMP connection, and raise OSError after `timeout` s in total. The socket's
+    own timeout is not enough, because a guest can cause endless events.
     """
     deadline, rest = time.monotonic() + timeout, b""
     while time.monotonic() < deadline and len(rest) < _REPLY_MAX:
@@ -97,14 +99,18 @@ def qmp_lines(connection: socket.socket, timeout: float) -> Iterator[bytes]:
 
 
 def needs_renewal(pid: int) -> bool:
-    """Return whether this QEMU should be replaced, so that check_memory() never warns. False if it has exited."""
+    """Return whether this QEMU has leaked so much of dom0's memory that a switchover should replace it. This becomes
+    true before check_memory() warns. False if QEMU has exited, or is younger than RENEWAL_AGE.
+    """
     if not _shortage(pid, RENEWAL_MARGIN) or (started := start_time(pid)) is None:
         return False
     return time.clock_gettime(time.CLOCK_BOOTTIME) - started / os.sysconf("SC_CLK_TCK") >= RENEWAL_AGE
 
 
 def _shortage(pid: int, margin: float = 1.0) -> tuple[int, int] | None:
-    """Return the bytes that QEMU uses and that dom0 has left, if both are within a factor `margin` of their limits."""
+    """Return the bytes that QEMU uses and the bytes that dom0 has left, if QEMU is large and dom0's memory is low;
+    otherwise None. A `margin` above 1 relaxes both thresholds by that factor.
+    """
     try:
         if margin * (used := anonymous_memory(pid)) < MIN_BYTES:
             return None

@@ -51,7 +51,9 @@ def measure(path: Path, root: Path = Path("/")) -> VolumeInfo:
 
 @contextmanager
 def open_volumes(uuid: str, paths: Mapping[str, Path]) -> Iterator[dict[str, OpenVolume]]:
-    """Provide the volumes that the devices of a running guest map. `paths`: by disk. Raises HypervisorError."""
+    """Provide, in a `with` block, the volume that a running guest has open for each disk. `paths`: the configured path
+    of each disk. Raises HypervisorError.
+    """
     with ExitStack() as stack:
         found = {}
         for disk, path in paths.items():
@@ -66,8 +68,8 @@ def open_volumes(uuid: str, paths: Mapping[str, Path]) -> Iterator[dict[str, Ope
 
 
 def measure_all(uuid: str, config: str) -> dict[str, VolumeInfo]:
-    """Measure the disks of a guest that runs here, as the guest sees them: a volume may have grown below its disk.
-    Raises HypervisorError.
+    """Return the size, sector size and storage of each replicated disk of a guest that runs here. The size is the one
+    that the guest sees, which is less than its volume's if only the volume has grown. Raises HypervisorError.
     """
     found = {}
     for disk, path in paths_of(config).items():
@@ -82,7 +84,9 @@ def measure_all(uuid: str, config: str) -> dict[str, VolumeInfo]:
 
 
 def _measure_attached(device: str, path: Path) -> VolumeInfo | None:
-    """Measure a guest's device. None: the toolstack has not created it yet, or has removed it. Raises OSError."""
+    """Return the size, sector size and storage of a guest's device-mapper device. None: the toolstack has not created
+    it yet, or has removed it. Raises OSError.
+    """
     if device not in dm.names(device):
         return None
     try:
@@ -100,7 +104,7 @@ def render(volumes: Mapping[str, VolumeInfo]) -> str:
 
 
 def parse(text: str) -> dict[str, VolumeInfo]:
-    """Reverse render(). Raises HypervisorError."""
+    """Decode the primary's description of its volumes, as render() has encoded it. Raises HypervisorError."""
     try:
         return {
             str(disk): VolumeInfo(int(size), int(sector), str(on))

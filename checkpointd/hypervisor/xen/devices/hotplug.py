@@ -38,7 +38,8 @@ _REMOVE_DELAYS: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
 # While a backend keeps guest pages mapped, the dirty log misses its reads into them. The kernel reads this parameter
 # when a guest connects to its disk.
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
-# The backend's node with the name of the device. Its number may belong to another device by the time of the removal.
+# The backend's node with the name of the device. The device's number may belong to another device by the time of the
+# removal.
 DEVICE_NODE: Final = "checkpointd-device"
 _BOOT: Final = "boot"  # replaces the UUID in the name of a device for a boot loader
 _BLOCK_LOCK: Final = "var/run/xen-hotplug/block"  # of Xen's own script for disks (tools/hotplug/Linux/locking.sh)
@@ -66,9 +67,9 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
 def attach(
     domid: int, guest: Sequence[str], disk: str, target: str, state_dir: Path, run_dir: Path, root: Path = Path("/")
 ) -> dict[str, str]:
-    """Pass the start gate, and create the device of `disk` over the volume `target`. Returns the nodes to write to the
-    backend's directory, in order. `guest`: the domain's nodes `vm` and `name`; empty for a boot loader. Raises as add()
-    does.
+    """Pass the start gate, and create the device of `disk` over the volume `target`. Returns the xenstore nodes to
+    write to the backend's directory, in order. `guest`: the values of the domain's nodes `vm` and `name`; empty for a
+    boot loader. Raises OwnershipError, VolumeError and HypervisorError.
     """
     records, uuid = OwnershipStore(state_dir), guest[0].removeprefix("/vm/") if guest else ""
     if guest and (guest[1].endswith(SECONDARY_VM) or is_drill_copy(uuid)):
@@ -81,7 +82,7 @@ def attach(
     elif guest:
         name = guest[1]
         device = dm.device_name(uuid, disk)
-        _require_alone(records.load(uuid), domid, name)  # first, because that domain has the same device
+        _require_alone(records.load(uuid), domid, name)  # first, because a second domain would share the device
         stays = _is_protected(device, state_dir, run_dir)  # the guest is rebooting, and keeps its device
         if stays and not _maps(device, Path(target)):
             raise VolumeError(
@@ -132,9 +133,9 @@ def _overlay_device(uuid: str, name: str, disk: str) -> str:
 
 
 def move_to_volume(records: OwnershipStore, domid: int, uuid: str, name: str, disk: str, target: str) -> None:
-    """Do for the suspended overlay device of a secondary VM what add() does in a failover: pass the start gate, start
-    the change log, and put the device on the volume `target`. Queued requests then go to the volume. `name`: of the
-    guest. May be retried. Raises OwnershipError, StateError, VolumeError, HypervisorError and OSError.
+    """Switch a secondary VM's suspended disk device from its overlay to the volume `target`, after passing the start
+    gate and starting the change log. Queued requests then go to the volume. `name`: the guest's name. May be retried.
+    Raises OwnershipError, StateError, VolumeError, HypervisorError and OSError.
     """
     device, root = dm.device_name(uuid, disk), Path("/")
     table = dm.read(device)
@@ -188,7 +189,7 @@ def _identity(domid: int) -> str:
 
 
 def _require_alone(record: Ownership, domid: int, name: str) -> None:
-    """Raise OwnershipError if another domain has the UUID of this new one. Raises HypervisorError.
+    """Raise OwnershipError if another domain has the UUID of the new domain `domid`. Also raises HypervisorError.
 
     libxl writes a domain's nodes before it runs any script. So this needs no lock: of two domains that start together,
     at least one finds the other. At a reboot, libxl first removes the old domain's nodes, or gives it another UUID
@@ -226,7 +227,9 @@ def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
 
 
 def _remove_when_closed(device: str) -> None:
-    """Remove a guest's device. Raises OSError: EBUSY if it stays open."""
+    """Remove a guest's device-mapper device, and retry for about 6 s while it is open. Raises OSError, with EBUSY if it
+    stays open.
+    """
     for delay in _REMOVE_DELAYS:
         try:
             return dm_era.remove(device)
@@ -260,14 +263,14 @@ def _boot_device(disk: str, target: str, root: Path) -> str:
 
 
 def _grow(uuid: str, run_dir: Path) -> None:
-    """Give a guest that reboots under protection the size of its volumes, as a reboot without protection does."""
+    """Grow the disks of a guest that reboots under protection to the size of their volumes, as any reboot does."""
     with suppress(HypervisorError):  # the guest boots with the old size, and `checkpointd disk resize` reports why
         resize.grow(run_dir, uuid)
 
 
 def _is_protected(device: str, state_dir: Path, run_dir: Path) -> bool:
-    """Return whether a guest's disk is under protection. If the engine is gone, stop the NBD server and delete the
-    write log: the guest is off, and the volume would otherwise stay in use until the host reboots.
+    """Return whether an engine replicates the guest's disk `device`. If its engine has exited, also stop the NBD server
+    and delete the write log: the guest is off, and the volume would otherwise stay in use until the host reboots.
     """
     if _kind(device) != "mirror":
         return False
@@ -281,7 +284,9 @@ def _is_protected(device: str, state_dir: Path, run_dir: Path) -> bool:
 
 
 def _kind(device: str) -> str | None:
-    """Return dm.kind() of a device. Loads device-mapper if nothing has used it since boot."""
+    """Return the target type of a device-mapper device, such as "linear"; None: it does not exist. Loads the kernel
+    module if nothing has used it since boot.
+    """
     try:
         return dm.kind(device)
     except OSError as error:
@@ -293,7 +298,9 @@ def _kind(device: str) -> str | None:
 
 
 def _exists(device: str) -> bool:
-    """Return whether a guest's device exists, or its era device, which a script that was killed can leave behind."""
+    """Return whether a guest's device-mapper device exists, or only the dm-era device of its change log, which a killed
+    hotplug script can leave behind.
+    """
     return _kind(device) is not None or _kind(dm_era.name_of(device)) is not None
 
 
@@ -304,8 +311,8 @@ def _maps(device: str, path: Path) -> bool:
 
 
 def _track(admitted: _AdmittedDisk, volume: str, path: Path, size: int | None, root: Path) -> str:
-    """Start the change log of a disk; see dm_era.create(). Raises VolumeError unless the block device `volume` is the
-    volume that the start gate has found at `path`, and OSError.
+    """Start the change log of a disk on the block device `volume`, and return the device to stack the disk on; see
+    dm_era.create(). Raises VolumeError unless `volume` is what the start gate has found at `path`, and OSError.
     """
     records, uuid, disk = admitted
     with open_volume.of_device(Path(volume), path) as opened:
@@ -317,8 +324,8 @@ def _track(admitted: _AdmittedDisk, volume: str, path: Path, size: int | None, r
 def _create(
     device: str, target: str, root: Path, admitted: _AdmittedDisk | None = None, size: int | None = None
 ) -> None:
-    """Create the device-mapper device over an unused volume. `admitted` is None if there are no writes.
-    `size`: of the device, in bytes; None: that of the volume.
+    """Create the device-mapper device over the unused volume `target`, with a change log if the start gate has
+    `admitted` the disk; None is for a boot loader, which only reads. `size`: in bytes; None: that of the volume.
     """
     try:
         if _exists(device):
@@ -363,7 +370,8 @@ def _as_device(target: str, root: Path) -> Iterator[str]:
 @contextmanager
 def _loop_devices_locked(root: Path) -> Iterator[None]:
     """Prevent Xen's own block script from choosing a loop device, during a `with` block. That script finds a free
-    device and attaches it several commands later. If this process took it in between, that guest would not start.
+    device and attaches it several commands later. If this process took the device in between, the script's guest would
+    not start.
     """
     path = root / _BLOCK_LOCK
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Reports a virtio guest's light epochs, and explains its full ones. csrc/light.c takes the decisions."""
+"""Reports a virtio guest's light epochs, and explains its full ones. csrc/light.c decides which is which."""
 
 from __future__ import annotations
 
@@ -81,7 +81,9 @@ _ACCESSES: Final = {0: "the I/O port {:#x}", 1: "the device memory at {:#x}", 2:
 
 
 class LightEpochs:
-    """The statistics of one engine. Any thread may read them, also after the domain is closed."""
+    """Counts one engine's light epochs, and its full epochs by cause. Any thread may read the counts, also after the
+    domain is closed.
+    """
 
     def __init__(self) -> None:
         self.stats: Any = ffi.new("struct xen_light_stats *")  # for xen_light_enable()
@@ -97,7 +99,9 @@ class LightEpochs:
         )
 
     def mismatch(self) -> Problem | None:
-        """Return the warning for a QEMU that has failed an audit, possibly under an earlier engine."""
+        """Return a warning if QEMU's saved state has differed from a light epoch's prediction, possibly under an
+        earlier engine; otherwise None.
+        """
         if not self.stats.ended:
             return None
         section = f" ({self._device})" if self.stats.mismatches else ""
@@ -113,7 +117,9 @@ class LightEpochs:
         return str(ffi.string(self.stats.device).decode("ascii", "replace")) or "unnamed"
 
     def _advice(self) -> Problem | None:
-        """Return the most frequent cause, if most of the recent epochs were full ones that an operator can avoid."""
+        """Return a warning with the most frequent cause of full epochs, if more than half of the recent epochs were
+        full for a cause that an operator can remove; otherwise None.
+        """
         recent = list(self.stats.recent)
         causes = Counter(_CAUSES[kind] for kind in recent if kind in _CAUSES and _CAUSES[kind].reason)
         if 2 * causes.total() <= len(recent):

@@ -42,7 +42,7 @@ def obstacles_for(domid: int, devices: Sequence[Device]) -> InterfaceProblems:
 
 
 def policers_for(domid: int, devices: Sequence[Device]) -> dict[str, int]:
-    """Return the burst of the policers on the guest's interfaces (see policer_bursts())."""
+    """Return by interface the smallest burst of the tc policers on the guest's vifs, in ns at the policer's rate."""
     return policer_bursts(_interfaces(domid, devices))
 
 
@@ -104,8 +104,8 @@ class GuestNetwork:
             ) from error
 
     def close(self, *, ended: bool) -> None:
-        """Remove the filters if the output is unbuffered; otherwise leave it blocked. `ended`: the guest has
-        terminated, so also remove the state file. Raises HypervisorError.
+        """Detach from the vifs. Removes the tc filters if the output is unbuffered; otherwise it stays blocked.
+        `ended`: the guest has terminated, so also remove the state file. Raises HypervisorError.
         """
         self._events.close()
         self.output.close()

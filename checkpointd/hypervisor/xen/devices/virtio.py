@@ -1,4 +1,6 @@
-"""The virtio devices in a guest's QEMU. Unlike Xen's backends, they follow neither xenstore nor the size of a disk."""
+"""Detects hotplug of a virtio guest's devices, and resizes its disks through QMP. Unlike Xen's backends, QEMU's virtio
+devices follow neither xenstore nor the size of a disk.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ def check_hotplug(info: DomainInfo, pid: int) -> Problem | None:
 
 
 def disk_devices(info: DomainInfo) -> dict[str, str]:
-    """Return the guest's replicated disks, also detached ones, by the path that QEMU opens. Raises HypervisorError."""
+    """Map the device path that QEMU opens to the name of each replicated disk, including disks that xl has detached.
+    Raises HypervisorError.
+    """
     prefix = dm.device_name(info.uuid, "")
     try:
         return {dm.path_of(dm.number(name)): name.removeprefix(prefix) for name in dm.names(prefix)}
@@ -66,7 +70,7 @@ def set_disk_sizes(monitor: Path, sizes: Mapping[str, int]) -> None:
 
 
 def _resize(connection: socket.socket, sizes: Mapping[str, int]) -> None:
-    """Raises OSError and ValueError."""
+    """Send QMP's block_resize for each drive whose path is in `sizes` (bytes). Raises OSError and ValueError."""
     lines = device_model.qmp_lines(connection, QMP_TIMEOUT)
 
     def execute(command: str, **arguments: object) -> Any:

@@ -1,4 +1,4 @@
-"""Decides whether a virtio guest's QEMU gets, and has, exactly the devices of its configuration (pure).
+"""Checks that a virtio guest's configuration gives QEMU all of its devices, and that QEMU still has them (pure).
 
 libxl omits some devices from QEMU's arguments, and changes none later, because it expects PV drivers to serve them
 (libxl__build_device_model_args_new() in tools/libs/light/libxl_dm.c). Each `config` is libxl's parsed JSON.
@@ -65,7 +65,7 @@ def corrections(config: Mapping[str, Any]) -> Iterator[str]:
 
 
 def reaches_qemu(disk: Mapping[str, Any]) -> bool:
-    """Return whether libxl passes a disk that is no CD drive to QEMU."""
+    """Return whether libxl passes this disk to QEMU, which depends on its name and access. Not for CD drives."""
     return bool(_SCSI_NAME.fullmatch(disk["vdev"]) or (_IDE_NAME.fullmatch(disk["vdev"]) and disk.get("readwrite")))
 
 
@@ -83,8 +83,8 @@ def _disk_corrections(disks: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def changed_devices(config: Mapping[str, Any], arguments: Sequence[str], replicated: Container[str]) -> list[str]:
-    """Return the names of the disks and NICs that differ between QEMU's `arguments` and `config`, which needs no
-    corrections(). `replicated`: the paths of the devices of the guest's replicated disks.
+    """Return the names of the disks and NICs that differ between QEMU's `arguments` and `config`. `config` must be one
+    for which corrections() yields nothing. `replicated`: the device paths of the guest's replicated disks.
     """
     configured = {
         _Disk(

@@ -1,7 +1,7 @@
 """Derives the libxl configuration of a drill's copy from the guest's (pure).
 
-The virtual hardware stays the same, because the checkpoint has its state. Only its connections to the host change. The
-result names neither a volume nor a bridge, so no failure of a later step can connect the copy to one.
+The virtual hardware stays the same, because the checkpoint has its state. Only the hardware's connections to the host
+change. The result names neither a volume nor a bridge, so no failure of a later step can connect the copy to one.
 """
 
 from __future__ import annotations
@@ -69,7 +69,9 @@ def copy_config(config: str, name: str, uuid: str, spice_port: int) -> str:
 
 
 def _disconnect_consoles(settings: dict[str, Any], spice_port: int) -> None:
-    """Keep QEMU from opening the guest's ports, windows and log files."""
+    """Change the VNC, SDL, SPICE and serial `settings` in place, so that the copy's QEMU does not open the guest's
+    ports, windows and log files.
+    """
     settings["vnc"] = settings["sdl"] = {"enable": "False"}
     if spice := settings.get("spice"):  # without it, QEMU would omit the devices of SPICE's agent
         spice |= {"host": "127.0.0.1", "port": spice_port, "tls_port": 0}

@@ -1,4 +1,4 @@
-"""Implements hypervisor/drill.py for Xen.
+"""Creates, starts and removes the isolated copy of a Xen guest for a drill. Implements hypervisor/drill.py.
 
 The copy is built and started as the replica's own domain is in a failover (restore/paused_domain.py). It has another
 configuration (config.py) and the UUID of a temporary domain, for which the hotplug script attaches only overlays.
@@ -45,7 +45,7 @@ SAMPLE_INTERVAL: Final = 0.2  # s; so the evidence covers about a second, in whi
 
 @dataclass(frozen=True, slots=True)
 class XenDrills:
-    """Implements DrillBackend."""
+    """Creates the copies of Xen guests for drills, and removes those of interrupted drills. Implements DrillBackend."""
 
     domains: DomainControl
     directory: Path  # RUN_DIR/xen/drills; each copy has a subdirectory, whose name is its UUID
@@ -74,9 +74,9 @@ class XenDrills:
 
 
 class XenCopy:
-    """Implements DrillCopy with the domain NAME--drill."""
+    """The isolated domain NAME--drill, which resumes a copy of a guest's replica. Implements DrillCopy."""
 
-    _network: IsolatedNetwork  # set by create(), as is the next
+    _network: IsolatedNetwork  # create() sets this and _memory
     _memory: MappedMemory
     _state: CopyState  # set by start()
 
@@ -88,7 +88,7 @@ class XenCopy:
         self._domain = host.new_domain(spec.info, self._directory)
         self._interrupted = threading.Event()
         self._mappings = ExitStack()
-        self._isolation = ExitStack()  # closed only when the domain is gone
+        self._isolation = ExitStack()  # the network and the watchdog; closed only when the domain is gone
 
     def create(self) -> None:
         host, info = self._host, self._spec.info

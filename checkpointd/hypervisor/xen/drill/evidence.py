@@ -1,7 +1,8 @@
 """Decides from samples of a copy's state whether the guest has resumed in it (pure).
 
-CPU time alone is no evidence, because a kernel that has panicked spins. But it neither runs processes nor wakes up and
-becomes idle again. Frames are no evidence either, because QEMU announces an emulated NIC by itself.
+CPU time alone is no evidence, because a kernel that has panicked spins. But such a kernel neither runs processes nor
+wakes up and becomes idle again, so the samples must show one of these. Network frames are no evidence either, because
+QEMU announces an emulated NIC by itself.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 
 from checkpointd.hypervisor.xen.core.context import CPU_RECORD, entries
 
-SAMPLES: Final = 5  # with progress; more than one, because the first may still show the checkpoint's own state
+SAMPLES: Final = 5  # that must show progress; the first alone may still show the checkpoint's own state
 _CODE_SELECTOR: Final = struct.Struct("<736xI")  # cs_sel of struct hvm_hw_cpu (Xen, public/arch-x86/hvm/save.h)
 _USER: Final = 3  # the privilege level, in the two low bits of that selector
 
@@ -30,14 +31,14 @@ class Sample:
 
 
 class Evidence:
-    """Accumulates the samples of one copy."""
+    """Collects samples of a drill's copy, until they show that its kernel runs and its PV devices have reconnected."""
 
     def __init__(self) -> None:
         self.summary = "it has not been sampled"  # a clause: the evidence, or what is missing
         self._progress: set[int] = set()  # the CPU times of the samples that count
 
     def add(self, sample: Sample) -> bool:
-        """Return whether the guest has resumed, and update `summary`."""
+        """Add a sample, update `summary`, and return whether the samples so far show that the guest has resumed."""
         devices = sample.connected if sample.has_drivers else {}
         if missing := [name for name, connected in devices.items() if not connected]:
             self._progress.clear()

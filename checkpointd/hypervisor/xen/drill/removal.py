@@ -1,8 +1,9 @@
-"""Removes a drill's copy at any stage. This needs only its directory, RUN_DIR/xen/drills/UUID.
+"""Removes a drill's copy at any stage. The removal needs only the copy's directory, RUN_DIR/xen/drills/UUID.
 
     python -m checkpointd.hypervisor.xen.drill.removal DIRECTORY
 
-A watchdog runs this command when the secondary dies. If that is killed too, the next secondary removes the copy.
+A watchdog runs this command when the secondary dies. If the watchdog is killed too, the next secondary removes the
+copy.
 """
 
 from __future__ import annotations
@@ -31,10 +32,12 @@ DESTROY_TIMEOUT: Final = 300.0
 
 
 class Watchdog:
-    """A shell that waits for the end of this process, and then removes the copy."""
+    """A /bin/sh process that waits until this process exits, and then removes the drill's copy."""
 
     def __init__(self, directory: Path, namespace: int) -> None:
-        """`namespace`: the descriptor of the isolated network, which must outlast the domain. Raises OSError."""
+        """Start the watchdog for the copy with this `directory`. It keeps `namespace` open, the descriptor of the
+        isolated network, which must outlast the domain. Raises OSError.
+        """
         self._shell = subprocess.Popen(
             ("/bin/sh", "-c", 'read line; exec "$@"', "sh", *module_command(__name__, str(directory.absolute()))),
             stdin=subprocess.PIPE,
@@ -45,19 +48,19 @@ class Watchdog:
         )
 
     def close(self) -> None:
-        """End the shell, without any removal."""
+        """Kill the watchdog process, without removing the copy."""
         with self._shell:
             self._shell.kill()
 
 
 def remove(domains: DomainControl, directory: Path) -> None:
-    """Remove the copy's builder, domain and disk devices, and last its directory. Waits for another process that does
-    the same. Idempotent. Raises HypervisorError and OSError.
+    """Remove a drill's copy: the xl or libxl process that is creating it, its domain, its disk devices, and last its
+    `directory`. Waits for another process that does the same. Idempotent. Raises HypervisorError and OSError.
     """
     uuid, limits = directory.name, XlTimeouts()
     try:
         lock = os.open(directory, os.O_RDONLY)
-    except FileNotFoundError:  # it is created first
+    except FileNotFoundError:  # the directory is created first, so nothing else exists
         return
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -23,10 +23,10 @@ _ENDS: Final = {
 
 
 class CopyState:
-    """One finished domain. The constructor and the methods raise HypervisorError."""
+    """Queries the restored domain of a drill's copy. The constructor and the methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int) -> None:
-        """List the devices. The domain must not have run, because a guest can change its own nodes."""
+        """List the domain's disks and vifs. It must not have run yet, because a guest can change its xenstore nodes."""
         self._libs, self._domid = libs, domid
         self._ends: dict[Device, tuple[str, str]] = {}  # the directories of the backend and the frontend
         with closing(Xenstore(libs)) as store:
@@ -44,14 +44,14 @@ class CopyState:
         return vifs + [vif + EMULATED for vif in vifs if tc.index_of(vif + EMULATED)]
 
     def complete_hotplug(self) -> None:
-        """Report success in the place of the vifs' scripts, for which xen-netback waits."""
+        """Mark each vif as connected in xenstore. xen-netback waits for that, and the copy runs no vif script."""
         with closing(Xenstore(self._libs)) as store:
             for device, (backend, _) in self._ends.items():
                 if device.kind == NETWORK:
                     store.write(f"{backend}/hotplug-status", "connected")
 
     def ended(self) -> str | None:
-        """See DrillCopy."""
+        """Return why the copy no longer runs, such as "it has crashed"; None while it runs."""
         info = self._query()
         if reason := end_reason(info.flags):
             return _ENDS[reason]

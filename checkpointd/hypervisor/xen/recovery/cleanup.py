@@ -31,12 +31,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # s; the minimum time for which a guest that has accepted a suspend request is polled. It suspends almost immediately,
-# or as soon as it is less busy. If the engine has stored a longer time with its request, that applies.
+# or as soon as it is less busy. If the engine has stored a longer time with its request, the longer time applies.
 LATE_SUSPEND: Final = 5.0
 LATE_POLL: Final = 0.1  # s between two polls of such a guest
 # s; a device model answers within a millisecond, and on an overloaded host within seconds. 8 s were seen in the lab.
 EMULATOR_TIMEOUT: Final = 30.0
-# s; the same for a paused domain. It may have been handed over because that hangs, and its removal waits for this.
+# s; the timeout for a paused domain. It is short, because the guest may have been handed over for a hung device model,
+# and the domain's removal waits this long.
 PAUSED_EMULATOR_TIMEOUT: Final = 2.0
 KILL_TIMEOUT: Final = 60.0  # s; a killed process has exited and unmapped a large guest by then, unless the kernel hangs
 # Attempts at one xenstore transaction. A write to control/shutdown aborts it, and the guest can write indefinitely.
@@ -45,7 +46,7 @@ MAX_ATTEMPTS: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class DomainState:
-    """The result of DomainOps.query()."""
+    """A domain's UUID, and whether it is suspended, has terminated, or has a device model. From DomainOps.query()."""
 
     uuid: str
     suspended: bool
@@ -79,8 +80,8 @@ class DomainOps(Protocol):
         ...
 
     def notify_xenstored(self, domid: int) -> None:
-        """Report to xenstored that the domain runs. Otherwise it treats it as shut down, and misses the next
-        suspend.
+        """Report to xenstored that the domain runs again. Otherwise xenstored treats the domain as shut down, and does
+        not report its next suspend.
         """
         ...
 
@@ -110,7 +111,8 @@ class DomainOps(Protocol):
 class XenDomainOps:
     """Implements DomainOps with Xen's libraries and a separate connection to xenstored.
 
-    `emulator_timeout`: seconds that resume() waits for a device model. The next call continues the same request.
+    `emulator_timeout`: seconds that resume() waits for a device model. After a timeout, the next resume() continues to
+    wait for the same request.
     """
 
     def __init__(self, *, emulator_timeout: float = EMULATOR_TIMEOUT) -> None:
@@ -257,7 +259,7 @@ def _node(domid: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CleanupResult:
-    """The result of clean_up()."""
+    """What clean_up() has undone after a dead engine, and for how long the guest may still suspend for that engine."""
 
     done: list[str]  # the steps that were performed, for logs
     late: float = 0.0  # s within which the guest may still suspend for the dead engine; 0: it will not
@@ -314,7 +316,7 @@ def clean_up(
         step("ended the dirty log", lambda: not ops.foreign_saver(domid) and ops.stop_log(domid))
     if errors:
         raise type(errors[0])(" ".join(map(str, errors)))  # the ioreq server's error comes first
-    if not late:  # otherwise a new engine needs it, until remove_stale_state()
+    if not late:  # otherwise a new engine needs the state file, until remove_stale_state()
         engine_state.remove(run_dir, domid)
     return CleanupResult(done, late)
 
@@ -328,7 +330,9 @@ def _destroy(server: int, domid: int, ops: DomainOps) -> bool:
 
 
 def remove_stale_state(run_dir: Path, state: engine_state.SavedEngineState) -> None:
-    """Remove a dead engine's state file, once no late suspend is expected. A new engine's state file stays."""
+    """Remove a dead engine's state file, unless a new engine has replaced it or holds the domain's lock. Call this once
+    the guest can no longer obey the dead engine's suspend request.
+    """
     with suppress(DomainBusyError), engine_state.DomainLock(run_dir, state.domid, timeout=0):
         left = engine_state.load(run_dir, state.domid)
         if left is not None and left.engine == state.engine:
@@ -336,8 +340,8 @@ def remove_stale_state(run_dir: Path, state: engine_state.SavedEngineState) -> N
 
 
 def late_suspend_window(pending: float | None) -> float:
-    """Return within how many seconds a guest may still suspend for its dead engine. `pending`: the result of
-    pending_suspend() after that engine died.
+    """Return for how many seconds a guest may still obey its dead engine's suspend request; 0: there is no request.
+    `pending`: the result of engine_state.pending_suspend() after the engine died.
     """
     return 0.0 if pending == 0.0 else max(pending or 0.0, LATE_SUSPEND)
 
@@ -395,8 +399,8 @@ def recover(
     """Recover a guest whose engine is dead, and return the steps that were performed.
 
     `force`: kill a running engine first. If none runs, resume the guest without evidence that an engine suspended it.
-    `timeout`: the most seconds to wait for a late suspend, if no supervisor does. Raises DomainBusyError and
-    HypervisorError.
+    `timeout`: the most seconds to wait for the guest to obey a pending suspend request, unless a supervisor waits for
+    it. Raises DomainBusyError and HypervisorError.
     """
     done, resumes_any = [], force
     state = engine_state.load(run_dir, domid)
@@ -457,7 +461,9 @@ def await_late_suspend(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
-    """Call `poll` until it returns the steps that it has performed, for at most `seconds`."""
+    """Wait up to `seconds` for a guest to obey a dead engine's suspend request. Calls `poll` until it returns the steps
+    that it has performed instead of None, and returns those steps; [] after the timeout.
+    """
     deadline = clock() + seconds
     while clock() < deadline:
         done = poll()
@@ -468,8 +474,8 @@ def await_late_suspend(
 
 
 def poll_late_suspend(run_dir: Path, state: engine_state.SavedEngineState, ops: DomainOps) -> list[str] | None:
-    """Resume a guest if it has suspended late for a dead engine. Returns the steps that were performed, or None if the
-    guest may still suspend.
+    """Resume a guest if it has obeyed a suspend request after its engine died. Returns the steps that were performed,
+    or None if the guest may still suspend or the domain is locked.
     """
     try:
         with engine_state.DomainLock(run_dir, state.domid, timeout=0):
@@ -479,11 +485,13 @@ def poll_late_suspend(run_dir: Path, state: engine_state.SavedEngineState, ops: 
 
 
 def resume_late_suspend(state: engine_state.SavedEngineState, ops: DomainOps) -> list[str] | None:
-    """Like poll_late_suspend(), for a caller that holds the domain's lock."""
+    """Resume a guest if it has obeyed a suspend request after its engine died. Returns the steps that were performed,
+    or None if the guest may still suspend. The caller holds the domain's lock.
+    """
     domain = ops.query(state.domid)
     if domain is None or domain.uuid != state.uuid or domain.ended:
         return []
-    # After the query: any request that the guest has obeyed is older.
+    # Checked after the query, so that every request that the guest has obeyed is detected.
     if ops.foreign_suspend_requested(state.domid):
         return ["left the next suspend to another tool, which has requested it"]
     if not domain.suspended:

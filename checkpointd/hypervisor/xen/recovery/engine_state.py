@@ -124,8 +124,8 @@ def _marker_path(run_dir: Path, domid: int) -> Path:
 
 
 def pending_suspend(run_dir: Path, domid: int) -> float | None:
-    """Return within how many seconds the guest should obey an engine's suspend request. 0.0: no request is pending, and
-    the guest is not suspended for an engine. None: unknown.
+    """Read from the marker file within how many seconds the guest should obey its engine's suspend request. 0.0: no
+    request is pending, and the guest is not suspended for an engine. None: the file cannot be read.
     """
     try:
         return int.from_bytes(_marker_path(run_dir, domid).read_bytes(), "little") / 1e9
@@ -134,12 +134,12 @@ def pending_suspend(run_dir: Path, domid: int) -> float | None:
 
 
 class SuspendMarker:
-    """Maps the file that pending_suspend() reads, for the engine's native code (xen_domain_set_marker). The engine
-    writes to it twice per epoch without a system call, and the file outlives the engine.
+    """The mapped file in which an engine records that it has a suspend request pending; pending_suspend() reads it. The
+    C code (xen_domain_set_marker) writes to it twice per epoch without a system call, and it outlives the engine.
     """
 
     def __init__(self, run_dir: Path, domid: int, late: float = 0.0) -> None:
-        """Create and map the file. `late`: its initial value, if the guest may still obey a dead engine's request."""
+        """Create and map the file. `late`: seconds for which the guest may still obey a dead engine's request."""
         path = _marker_path(run_dir, domid)
         try:
             make_private_directory(path.parent)
@@ -159,8 +159,9 @@ class DomainLock(Closing):
     """The lock of one domain, held by its engine or by a process that cleans up after a dead one."""
 
     def __init__(self, run_dir: Path, domid: int, timeout: float | None = None, *, shared: int | None = None) -> None:
-        """Take the lock within `timeout` seconds (None: LOCK_TIMEOUT), or raise DomainBusyError. `shared`: a dead
-        engine's descriptor of the lock. With it a supervisor need not wait until the kernel has closed the engine's.
+        """Take the lock within `timeout` seconds (None: LOCK_TIMEOUT), or raise DomainBusyError. `shared`: the lock's
+        descriptor that a supervisor has inherited, so that it need not wait until the kernel has closed its dead
+        engine's.
         """
         path = path_of(run_dir, domid).with_suffix(".lock")
         try:

@@ -80,7 +80,7 @@ class TermEnded:
 
 @dataclass(frozen=True, slots=True)
 class CleanExit:
-    """The engine has detached cleanly. `message`: its final message, if the secondary has not answered that."""
+    """The engine has detached cleanly. `message`: its final END or INVALIDATE, if the secondary has not answered it."""
 
     message: End | Invalidate | None = None
 
@@ -104,8 +104,8 @@ class EngineDied:
 
 @dataclass(frozen=True, slots=True)
 class RetryTick:
-    """SupervisorMachine.interval has passed, or the state has changed. `replaced`: another engine protects the
-    guest.
+    """It is time to retry the pending steps: SupervisorMachine.interval has passed, or the state has changed.
+    `replaced`: another engine protects the guest.
     """
 
     replaced: bool = False
@@ -113,7 +113,9 @@ class RetryTick:
 
 @dataclass(frozen=True, slots=True)
 class CleanupDone:
-    """Result of CleanUp. `late`: seconds within which the guest may still obey the dead engine's suspend request."""
+    """CleanUp has undone the dead engine's changes. `late`: seconds within which the guest may still obey that engine's
+    suspend request.
+    """
 
     done: list[str]  # the steps that were performed, for logs
     late: float = 0.0
@@ -121,7 +123,7 @@ class CleanupDone:
 
 @dataclass(frozen=True, slots=True)
 class CleanupFailed:
-    """Result of CleanUp. `frozen`: the ioreq server remains, so the guest is stalled or soon will be."""
+    """A step of CleanUp has failed. `frozen`: the ioreq server remains, so the guest is stalled or soon will be."""
 
     frozen: bool
 
@@ -135,7 +137,7 @@ class LateSuspendResolved:
 
 @dataclass(frozen=True, slots=True)
 class DomainPolled:
-    """Result of PollDomain."""
+    """Result of PollDomain: whether the guest has ended, is suspended, or has lost its device model."""
 
     ended: EndReason | None
     _: KW_ONLY
@@ -189,7 +191,9 @@ class CleanUp:
 
 @dataclass(frozen=True, slots=True)
 class PollLateSuspend:
-    """Resume the guest if it has suspended for the dead engine. Result: LateSuspendResolved; none if it still may."""
+    """Resume the guest if it has obeyed the dead engine's suspend request. Result: LateSuspendResolved; no event while
+    the guest may still suspend.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,16 +243,16 @@ SupervisorInstruction = (
 
 
 class SupervisorMachine:
-    """Supervises one engine.
+    """The pure state machine of a supervisor: decides when to kill a hung engine, and how to recover from a dead one.
 
-    When the engine dies, the secondary is notified before the guest is recovered: that takes no time, and a secondary
-    that receives nothing for a second starts failover. Once another engine protects the guest, no instruction touches
-    the guest any more.
+    When the engine dies, the secondary is notified before the guest is recovered: a message takes no time, and a
+    secondary that receives nothing for a second starts failover. Once another engine protects the guest, no instruction
+    touches the guest any more.
     """
 
     def __init__(self, pid: int, uuid: str, *, ticks: int, tick: float, cpu_time: float) -> None:
-        """Engine `pid` is killed if it is idle and sends no heartbeat for `ticks` ticks of `tick` seconds. `cpu_time`:
-        seconds that it has used so far.
+        """Start to monitor engine `pid`. It is killed if it is idle and sends no heartbeat for `ticks` ticks of `tick`
+        seconds. `cpu_time`: the CPU seconds that it has used so far.
         """
         self.state = SupervisorState.MONITORING
         self._pid = pid
@@ -343,7 +347,7 @@ class SupervisorMachine:
         ]
 
     def _stranded(self) -> SendToPeer:
-        """Report that the engine is lost and that the guest may be suspended."""
+        """Return the message for the secondary that the engine is lost, and that the guest may be suspended."""
         return SendToPeer(EngineLost(self._uuid, GuestCondition.STRANDED, self._cause))
 
     # ------------------------------------------------------------ after the engine has died
@@ -384,7 +388,9 @@ class SupervisorMachine:
         return []
 
     def _next_steps(self, now: float) -> list[SupervisorInstruction]:
-        """Return the remaining cleanup and a poll of the domain, or enter DONE."""
+        """Return the instructions for the remaining cleanup and for a poll of the domain. Enter DONE if recovery is
+        over.
+        """
         if (
             (self._ended and now >= self._ended[1])
             or (self._replaced and now - self._last_reply >= REPLY_TIMEOUT)
@@ -406,7 +412,9 @@ class SupervisorMachine:
         return [*out, PollDomain()]
 
     def _notify(self, domain: DomainPolled, now: float) -> list[SupervisorInstruction]:
-        """Report to the secondary whether the guest has ended, is stranded, or runs again."""
+        """Return the instructions that report to the secondary whether the guest has ended, runs again, or is stranded
+        and needs a failover.
+        """
         out: list[SupervisorInstruction] = []
         ended, suspended = domain.ended, domain.suspended
         if ended and not self._ended:
@@ -423,7 +431,7 @@ class SupervisorMachine:
         by_engine = not self._cleaned or self._late_until is not None
         guest = GuestCondition.STRANDED if self._frozen or (suspended and by_engine) else GuestCondition.RUNNING
         remarks = [SELF_SUSPENDED] if suspended and not by_engine else []
-        # A guest can also make its device model hang or exit, so that is no evidence against this host.
+        # A guest can also make its device model hang or exit, and must not get this host fenced in that way.
         if guest is GuestCondition.STRANDED and domain.has_device_model and self._peer_fences:
             guest, remarks = GuestCondition.RUNNING, [AWAITS_DEVICE_MODEL]
         if domain.device_model_lost:

@@ -86,8 +86,9 @@ class EngineMonitor:
         connect: Callable[[dict[str, Any]], SupervisorLink],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`lock`: the inherited descriptor of the domain's lock; None: the engine has released it. `timeout`: seconds
-        without a heartbeat after which an idle engine is killed. The engine's pipe is the standard input.
+        """Prepare to monitor `engine`, whose pipe is the standard input. `lock`: the inherited descriptor of the
+        domain's lock; None: the engine has released it. `timeout`: seconds without a heartbeat after which an idle
+        engine is killed.
         """
         self._engine = engine
         self._domid = domid
@@ -116,7 +117,7 @@ class EngineMonitor:
         self.terminating = False  # set by SIGTERM
 
     def run(self) -> None:
-        """Monitor the engine until it detaches or dies, and nothing is left to do for it."""
+        """Monitor the engine until it detaches or dies, and then until the cleanup and the reports are complete."""
         try:
             while self._machine.state is not m.SupervisorState.DONE:
                 match self._machine.state:
@@ -239,8 +240,8 @@ class EngineMonitor:
             return 0.0
 
     def _is_replaced(self) -> bool:
-        """Return whether another engine protects the guest. After a clean detach, that can be the same process with
-        another domain: the engine has followed a reboot.
+        """Return whether another engine protects the guest. After a clean detach the same process also counts, if it
+        has attached to the guest's new domain after a reboot.
         """
         with contextlib.suppress(HypervisorError):
             if self._machine.state is m.SupervisorState.FINAL_MESSAGE:
@@ -375,7 +376,9 @@ class EngineMonitor:
     # ------------------------------------------------------------ the secondary
 
     def _follow_record(self) -> None:
-        """Disconnect from the secondary once the stored record has ended the engine's sessions."""
+        """Disconnect from the secondary if this host's ownership record shows that the engine's sessions are over: the
+        guest has a later term in its cluster, or has joined or left a cluster.
+        """
         if not (self._peers and self._arbiter):
             return
         try:

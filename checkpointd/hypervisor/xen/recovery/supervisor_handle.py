@@ -38,8 +38,8 @@ _detached: list[subprocess.Popen[bytes]] = []  # supervisors that outlive their 
 class SupervisorHandle:
     """Manages the supervisor of one attached domain. Implements EngineSupervisor (hypervisor/base.py).
 
-    A separate thread sends the heartbeats, so they show only that the process runs. The watchdog checks that the epoch
-    loop makes progress.
+    A separate thread sends the heartbeats, so they show only that the process runs. The primary's own watchdog
+    (primary/watchdog.py) checks that the epoch loop makes progress.
     """
 
     def __init__(
@@ -54,8 +54,9 @@ class SupervisorHandle:
         command: Sequence[str] = PROGRAM,
         on_start: Callable[[int], object] = lambda pid: None,
     ) -> None:
-        """`disks`: the supervisor also runs the guest's NBD server. `timeout`: seconds without a heartbeat after which
-        it kills this process. `on_start` gets the pid of each supervisor; after a restart, on the heartbeat thread.
+        """Start no process yet. `disks`: the supervisor also runs the guest's NBD server. `timeout`: seconds without a
+        heartbeat after which it kills this process. `on_start` is called with the pid of each new supervisor; after a
+        restart, the heartbeat thread calls it.
         """
         engine = identify()
         self._command = [
@@ -91,8 +92,8 @@ class SupervisorHandle:
                 self._killed = True
 
     def set_peer(self, peer: PeerEndpoint) -> None:
-        """Pass on the secondary of a new session. If the engine dies, the supervisor also sends in the previous
-        session, because the secondary may not have received the new HELLO yet.
+        """Send the supervisor the address and keys of a new session. If the engine dies, the supervisor reports that in
+        the previous session too, because the secondary may not have received the new HELLO yet.
         """
         with self._lock:
             self._peers = [*self._peers[-1:], peer]
@@ -105,12 +106,12 @@ class SupervisorHandle:
             self._thread.join()
 
     def hand_over(self, message: Invalidate | End) -> None:
-        """Keep the engine's unanswered final message for detach() to pass on."""
+        """Store the engine's unanswered INVALIDATE or END. detach() passes it to the supervisor, which repeats it."""
         self._final = message
 
     def detach(self) -> None:
-        """Report a clean detach. The supervisor exits, unless it has a final message to deliver or an NBD server to
-        supervise. Idempotent.
+        """Report to the supervisor that the engine has detached cleanly. The supervisor then exits, unless it has a
+        final message to deliver or an NBD server to supervise. Idempotent.
         """
         self.stop_heartbeats()
         if self._disks and self._has_died():  # the NBD server must not be left unsupervised
@@ -126,7 +127,7 @@ class SupervisorHandle:
                 process.wait()
 
     def report_failure(self) -> None:
-        """Close the pipe without "exit", so that the supervisor reports the engine as lost. Idempotent."""
+        """Close the supervisor's pipe without an "exit" line, so that it reports the engine as lost. Idempotent."""
         self.stop_heartbeats()
         if self._has_died():  # without a supervisor, the secondary would fence this host
             self._replace()
@@ -193,7 +194,7 @@ class SupervisorHandle:
         return process.pid
 
     def _close_pipe(self) -> subprocess.Popen[bytes] | None:
-        """Close the pipe, and return the supervisor that read it. The caller holds the lock."""
+        """Close the pipe to the supervisor, and return its process; None: there is none. The caller holds the lock."""
         process, self._process = self._process, None
         if process is not None and process.stdin is not None:
             process.stdin.close()
@@ -201,8 +202,9 @@ class SupervisorHandle:
         return process
 
     def _write(self, line: dict[str, Any]) -> None:
-        """Write a line, which is atomic because it is shorter than PIPE_BUF (4096 bytes). It is dropped if the pipe is
-        full, which means that the supervisor hangs. The caller holds the lock.
+        """Write a JSON line to the supervisor's pipe. The write is atomic, because the line is shorter than PIPE_BUF
+        (4096 bytes). It is dropped if the pipe is full, which means that the supervisor hangs. The caller holds the
+        lock.
         """
         if self._process is not None and self._process.stdin is not None:
             with contextlib.suppress(BlockingIOError, BrokenPipeError):

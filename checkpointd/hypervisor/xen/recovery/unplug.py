@@ -1,4 +1,4 @@
-"""Unplugs the network output that a dead engine has left blocked, once no failover is possible (invariant 1).
+"""Unplugs (unblocks) the network output that a dead engine has left, once no failover is possible (invariant 1).
 
 The output state file (devices/net/state.py) records which engine buffered the output, and whether it may be unplugged.
 An engine permits that only while no secondary can have a replica: until the first epoch is complete, and after the
@@ -46,7 +46,7 @@ def unplug_if_allowed(
     """Unplug the output that a dead engine has left blocked, if its state file permits that.
 
     The caller holds the domain's lock. `invalidated`: the engine whose final message the secondary has just confirmed.
-    That permits unplugging only what the same engine has buffered. Raises HypervisorError; the call can be retried.
+    The confirmation permits unplugging only the output of that engine. Raises HypervisorError; the call can be retried.
     """
     domain = ops.query(domid)
     state = _load(run_dir, domid, domain.uuid if domain and not domain.ended else None)

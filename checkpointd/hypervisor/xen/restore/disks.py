@@ -1,7 +1,7 @@
 """Creates the disk devices of a domain that xl receives, so that its hotplug scripts start no Python interpreter.
 
-The backends do not exist before libxl has the end of the stream. So their nodes are stored in a directory of the domain
-that only dom0 can access, from which deploy/xen/block-checkpointd copies them.
+The backends do not exist before libxl has the end of the stream. So their xenstore nodes are stored in a directory of
+the domain that only dom0 can access, from which deploy/xen/block-checkpointd copies them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _NODES: Final = "/libxl/{domid}/checkpointd-disks/{disk}"  # libxl removes it wi
 
 @dataclass(frozen=True, slots=True)
 class IncomingDisks:
-    """The replicated disks of the domains that this host promotes through xl."""
+    """Creates and removes the devices for the replicated disks of domains that this host promotes through xl."""
 
     connect: Callable[[], Xenstore]
     state_dir: Path
@@ -50,8 +50,8 @@ class IncomingDisks:
                 store.write(_NODES.format(domid=domid, disk=disk), " ".join(words))
 
     def remove(self, uuid: str) -> None:
-        """Release the volumes of a guest that has no domain. If xl has failed early, no hotplug script has done that.
-        An error is only logged.
+        """Remove the disk devices of a guest that has no domain, which frees its volumes. If xl has failed early, no
+        hotplug script has removed them. An error is only logged.
         """
         try:
             for device in dm.names(dm.device_name(uuid, "")):

@@ -94,8 +94,8 @@ class LocalXenDomains:
         return int(end[0])
 
     def populate(self, domid: int, pfns: range) -> None:
-        """Allocate these empty pfns of one extent, as a superpage if possible, and raise the domain's limit for them.
-        Their content is unknown. After an error, some may be allocated.
+        """Allocate memory for these empty pfns of one 2 MiB extent, as a superpage if possible, and raise the domain's
+        memory limit for them. Their content is unknown. After an error, some may be allocated.
         """
         self._limit(domid, (self._state(domid).tot_pages + len(pfns)) * PAGE_KIB + SLACK)
         if len(pfns) == EXTENT_PAGES and lib.xen_populate_superpage(self._libs, domid, pfns.start) == 0:
@@ -109,7 +109,7 @@ class LocalXenDomains:
         check(rc, f"Cannot allocate memory for domain {domid}")
 
     def map_pages(self, domid: int, pfns: range, address: int) -> None:
-        """Map these pfns of one extent writable at `address`, in place of what is there; also after an error."""
+        """Map these pfns of one extent writable at `address`. The old mapping there is lost, even after an error."""
         check(
             lib.xen_map_frames(self._libs, domid, address, pfns.start, len(pfns)),
             f"Cannot map the memory of domain {domid}",
@@ -127,7 +127,7 @@ class LocalXenDomains:
         return (int(address[0]), bytes(ffi.buffer(present))) if address[0] else None
 
     def free_pages(self, domid: int, pfns: Bitmap) -> None:
-        """Free those of the pfns that have memory (XENMEM_decrease_reservation)."""
+        """Free the domain's memory at `pfns` (XENMEM_decrease_reservation). Pfns without memory are skipped."""
         for batch in pfns.batches(lib.XEN_BATCH):
             check(lib.xen_free_present(self._libs, domid, batch, len(batch)), f"Cannot free memory of domain {domid}")
 
@@ -136,8 +136,8 @@ class LocalXenDomains:
         return interfaces_of(self._store, domid)
 
     def set_memory(self, domid: int, pages: int | None = None) -> None:
-        """Give a finished domain the balloon target and the memory limit of a guest with `pages`; None: with those
-        that it has. The guest may have ballooned since its configuration was read, and would otherwise undo that.
+        """Set the balloon target and the memory limit of a restored domain for a size of `pages`; None: its present
+        size. The guest may have ballooned since its configuration was read, and would otherwise return to the old size.
         """
         size = (self._state(domid).tot_pages if pages is None else pages) * PAGE_KIB
         target, video, most = (self._kib(domid, key) for key in ("target", "videoram", "static-max"))
@@ -190,7 +190,9 @@ class LocalXenDomains:
             )
 
     def _disconnect_overlay(self, domid: int) -> None:
-        """Fail the disk requests of a secondary VM. Its backends could not close while they wait for a dead server."""
+        """If the domain is a secondary VM, disconnect its disk overlay, which fails its pending requests. Its backends
+        could not close while they wait for a dead NBD server.
+        """
         if not (self._store.read(f"/local/domain/{domid}/name") or "").endswith(SECONDARY_VM):
             return
         uuid = (self._store.read(f"/local/domain/{domid}/vm") or "").removeprefix("/vm/")

@@ -31,7 +31,7 @@ CONFIRMATIONS: Final = 3  # announcements through a forwarding port, because a s
 
 
 def announce(domains: DomainControl, domid: int) -> None:
-    """Start announcing domain `domid` in the background. Never blocks or fails."""
+    """Start a thread that sends gratuitous ARP for the interfaces of domain `domid`. Never blocks or fails."""
     interfaces = partial(domains.interfaces, domid)
     try:
         threading.Thread(target=repeat, args=(interfaces,), name="announcer", daemon=True).start()
@@ -44,7 +44,7 @@ def announce(domains: DomainControl, domid: int) -> None:
 
 
 def _send(interfaces: Mapping[str, str]) -> Mapping[str, Problem]:
-    """Announce these interfaces once, and return those that need another announcement, each with the reason."""
+    """Send one gratuitous ARP for each interface, and return the interfaces that need another, each with the reason."""
     try:
         pending = garp.announce(interfaces)
     except CheckpointdError as error:
@@ -59,10 +59,10 @@ def repeat(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Announce a guest now and at each offset in AGAIN, as long as it has interfaces. Then continue every RETRY s until
-    CONFIRMATIONS consecutive announcements have succeeded on all interfaces, for at most PATIENCE s.
+    """Send gratuitous ARP for a guest now and at each offset in REPEAT_AT, as long as it has interfaces. Then continue
+    every RETRY s until CONFIRMATIONS consecutive attempts have succeeded on all interfaces, for at most MAX_DURATION s.
 
-    `interfaces` returns their MAC addresses by name. `send`: see _send().
+    `interfaces` returns the guest's MAC address by interface name. `send`: see _send().
     """
     began = clock()
     retries = (REPEAT_AT[-1] + RETRY * count for count in range(1, int((MAX_DURATION - REPEAT_AT[-1]) / RETRY) + 1))

@@ -32,13 +32,14 @@ INTERIM_EXTENTS: Final = 64  # 128 MiB of dom0's memory by which a replica may g
 MAX_MAP_COUNT: Final = Path("/proc/sys/vm/max_map_count")
 SPARE_MAPPINGS: Final = 8192  # left for the process's libraries, thread stacks and buffers
 
-# They share the process's limit of mappings.
+# All objects that map guest memory. They share the process's limit of mappings.
 _instances: weakref.WeakSet[MappedMemory | RetainedFrames] = weakref.WeakSet()
 _instances_lock = threading.Lock()
 
 
 class MappedMemory:
-    """The memory of one guest: pfn p is at `address` + p * PAGE_SIZE. Extents that are not reserved read as zeros.
+    """A guest's memory, mapped into this process: pfn p is at `address` + p * PAGE_SIZE. It is allocated (*reserved*)
+    in extents of 2 MiB from a paused domain. Extents that are not reserved read as zeros.
 
     If several threads use it, every method and every access to a page needs `lock`. Methods raise HypervisorError
     unless noted otherwise.
@@ -46,14 +47,14 @@ class MappedMemory:
 
     def __init__(self, domains: DomainControl, nr_pfns: int) -> None:
         self.lock = threading.RLock()
-        self.lost_pages = False  # in a move, because dom0 had no memory
+        self.lost_pages = False  # move() has lost an extent, because dom0 had no memory
         self._domains = domains
         self._nr_pfns = nr_pfns
         self._domid: int | None = None
         self._private: list[int] = []  # pfns that never get a frame of the domain
-        self._extents: dict[int, int] = {}  # those that are reserved, with the domid of their frames
-        self._elsewhere: dict[int, None] = {}  # those of them that move() has yet to move, in reverse order
-        self._interim: set[int] = set()  # those of them that were reserved without a domain
+        self._extents: dict[int, int] = {}  # the reserved extents, each with the domid of its frames
+        self._elsewhere: dict[int, None] = {}  # the extents that move() has yet to move, in reverse order
+        self._interim: set[int] = set()  # the extents that were reserved without a domain
         self._used = Bitmap(nr_pfns)  # the pfns at which the attached domain may have frames
         self._saved = ffi.new("char[]", EXTENT_PAGES * PAGE_SIZE)  # the extent that is being moved
         self.address = _map_zeros(0, nr_pfns, lib.XEN_ZEROS_READ_ONLY)
@@ -71,9 +72,9 @@ class MappedMemory:
         return sum(domid != DOM0 for domid in list(self._extents.values())) * EXTENT_PAGES * PAGE_SIZE
 
     def attach(self, domid: int, rings: Collection[int] = ()) -> None:
-        """Take memory from this paused domain, or from DOM0, from now on. Existing pages stay where they are until
-        move(). `rings`: pfns that dom0's daemons have mapped; this process has private pages for them. A domain with
-        rings was built with memory, the rest of which is freed. Any other domain must be empty.
+        """Allocate memory from this paused domain from now on, or with DOM0 from this process. Existing pages stay
+        where they are until move(). `rings`: the pfns that dom0's daemons have mapped, for which this process uses
+        private pages. If there are any, the domain's other initial memory is freed. Otherwise the domain must be empty.
         """
         self.detach()
         self._private = sorted({*rings, APIC_PFN})
@@ -83,12 +84,14 @@ class MappedMemory:
         self._domid = domid
 
     def detach(self) -> None:
-        """Stop using the domain, whose domid may be reused. The pages stay, and reserve() uses dom0's memory."""
+        """Stop using the attached domain, whose domid may be reused. The pages stay mapped, and reserve() allocates
+        from dom0's memory until the next attach().
+        """
         self._domid = None
         self._elsewhere = dict.fromkeys(sorted(self._extents, reverse=True))
 
     def reserve(self, extent: int) -> None:
-        """See ReplicaMemory."""
+        """Allocate and map one 2 MiB extent, filled with zeros. Without a domain, the limit is INTERIM_EXTENTS."""
         assert extent not in self._extents, "its pages would be lost"
         _require_mapping()
         if self._domid is None:
@@ -108,7 +111,7 @@ class MappedMemory:
         lib.xen_copy_differing(self._address(span), 0, len(span))  # Xen does not clear every frame
 
     def release(self, extent: int) -> None:
-        """See ReplicaMemory."""
+        """Free one reserved 2 MiB extent, which then reads as zeros. See ReplicaMemory."""
         span = self._span(extent)
         self._extents.pop(extent, None)
         self._elsewhere.pop(extent, None)
@@ -118,7 +121,7 @@ class MappedMemory:
             self._free(self._domid, span)
 
     def write(self, pfns: Sequence[int], data: bytes) -> None:
-        """Reserve what these pages need, and copy PAGE_SIZE bytes of `data` to each."""
+        """Copy `data`, which has PAGE_SIZE bytes for each of `pfns`, to those pages. Reserves missing extents."""
         assert len(data) == len(pfns) * PAGE_SIZE, "a page for each pfn"
         assert max(pfns, default=0) < self._nr_pfns, "they are the guest's"
         source = int(ffi.cast("uintptr_t", ffi.from_buffer(data)))
@@ -158,8 +161,8 @@ class MappedMemory:
         return True
 
     def trim(self, populated: Bitmap) -> None:
-        """Remove the pages that are not `populated` from the domain: holes for devices, and ballooned pages. Xen frees
-        them when they are unmapped. This ends the use of the domain, like detach().
+        """Remove the pages that are not in `populated` from the domain: holes for devices, and ballooned pages. Xen
+        frees them when they are unmapped. Also detaches from the domain.
         """
         domid = self._domid
         assert domid, "a domain is attached"
@@ -199,7 +202,7 @@ class MappedMemory:
         self._domains.free_pages(domid, pfns)
 
     def _runs(self, span: range) -> Iterator[range]:
-        """Yield the parts of `span` between the private pfns."""
+        """Split `span` into ranges that omit the ring and APIC pfns, which never get frames of the domain."""
         first = span.start
         for end in (*(pfn for pfn in self._private if pfn in span), span.stop):
             if first < end:
@@ -215,12 +218,14 @@ class MappedMemory:
 
 
 class RetainedFrames:
-    """Implements RetainedMemory with read-only mappings. Xen cannot give frames to another domain, so they are
-    copied.
+    """Keeps a domain's pages allocated after its destruction, by mapping them read-only. Implements RetainedMemory. Xen
+    cannot give frames to another domain, so move_to() copies them.
     """
 
     def __init__(self, domains: DomainControl, domid: int, nr_pfns: int | None, cancelled: Callable[[], bool]) -> None:
-        """See Hypervisor.retain_memory(). `nr_pfns`: None is the domain's entire address space."""
+        """Map the first `nr_pfns` pages of the domain; None: its entire address space. Stops early, with the pages so
+        far, once `cancelled` returns True. Raises HypervisorError.
+        """
         self._extents: deque[tuple[int, int, bytes]] = deque()  # the first pfn, and the result of map_present()
         with _instances_lock:
             _instances.add(self)
@@ -243,7 +248,9 @@ class RetainedFrames:
         return len(self._extents)
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[list[range]]:
-        """See RetainedMemory. Each step moves one extent. Two domains of a guest may differ in `nr_pfns`."""
+        """Copy the pages into `memory`, and unmap them. Each step moves one extent, and yields the pfns that it has
+        filled. Pages from `nr_pfns` on are dropped: two domains of a guest may differ in size. See RetainedMemory.
+        """
         while self._extents:
             first, address, present = self._extents[0]
             found = re.finditer(b"\1+", present[: max(0, nr_pfns - first)])
@@ -272,7 +279,9 @@ class RetainedFrames:
 
 
 def _require_mapping() -> None:
-    """Refuse to exhaust the process's mappings. Every allocation would fail then, also those of a failover."""
+    """Raise HypervisorError if this process is close to vm.max_map_count. At that limit every allocation would fail,
+    also during a failover.
+    """
     with _instances_lock:
         needed = sum(memory.nr_extents for memory in _instances) + SPARE_MAPPINGS
     with suppress(OSError):  # out of descriptors: the next call checks again

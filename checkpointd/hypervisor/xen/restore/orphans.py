@@ -1,7 +1,7 @@
 """Identifies the domains that an earlier secondary process left behind, and retains, destroys or unpauses them.
 
 When a secondary dies, xl destroys a domain that it has not finished. A finished domain, a shell, and the domain of an
-xl that was killed too, remain paused. At a clean exit, the secondary kills xl for that purpose.
+xl that was killed too, remain paused. At a clean exit, the secondary kills xl so that the domain remains.
 
 Two files describe such a domain. The *incoming* file, in a directory that is emptied at boot, records which process was
 receiving a domain with that UUID. The domain is then a copy, whose pages the next process retains until it destroys
@@ -62,33 +62,35 @@ class IncomingFiles:
         self._path(uuid).unlink(missing_ok=True)
 
     def was_ours(self, uuid: str) -> bool:
-        """Return whether the guest has a valid file: one written in this boot, by this process or by a dead one."""
+        """Return whether the guest has a valid incoming file: one written in this boot, by this or a dead process."""
         return self._load(uuid) is not None
 
     def is_orphan(self, domains: DomainControl, info: DomainInfo) -> bool:
-        """Return whether this is the domain of a secondary process that died in a promotion: it has the guest's
-        name, but is still paused.
+        """Return whether `info` is a domain that a secondary process left when it died during a promotion. Such a
+        domain has the guest's name, but is still paused.
         """
         paused = any(found.domid == info.domid and found.paused for found in domains.all_of(info.uuid))
         return paused and self.was_ours(info.uuid) and self.is_copy(info.uuid, info.domid)
 
     def is_copy(self, uuid: str, domid: int) -> bool:
-        """Return whether a paused domain is one that a secondary, running or dead, has not started as the guest."""
+        """Return whether the guest's incoming file marks the paused domain `domid` as a copy: a secondary, running or
+        dead, has created it and has not started it as the guest.
+        """
         state = self._read(uuid)
         return state is not None and state.domid in (None, domid)
 
     def builder(self, uuid: str) -> HostIdentity | None:
-        """Return the xl process from the guest's valid file, if any. The process may have exited."""
+        """Return the xl process that the guest's incoming file names; None without a valid file. It may have exited."""
         state = self._load(uuid)
         return state.builder if state else None
 
     def domid(self, uuid: str) -> int | None:
-        """Return the domid from the guest's valid file, if any."""
+        """Return the domid that the guest's incoming file names; None if it names none, or is not valid."""
         state = self._load(uuid)
         return state.domid if state else None
 
     def _load(self, uuid: str) -> _IncomingState | None:
-        """Return the content of the guest's file, or None if it is not valid (see was_ours())."""
+        """Read the guest's incoming file. None: it is missing, from another boot, or of another running process."""
         state = self._read(uuid)
         if state is None:
             return None
@@ -164,13 +166,13 @@ class UuidReservation:
         return own
 
     def started(self, builder: HostIdentity | None, domid: int | None = None) -> None:
-        """Record the xl process, and the domid once it is known. Call this before the first write to xl, which creates
-        no domain without input.
+        """Record the xl process in the incoming file, and the domid once it is known. Call this before the first write
+        to xl, which creates no domain without input.
         """
         self._incoming_files.write(self._uuid, builder, domid)
 
     def created(self, domid: int | None) -> None:
-        """Add the domid to what started() has recorded."""
+        """Add the new domain's domid to the guest's incoming file, and keep the xl process that the file names."""
         self.started(self._incoming_files.builder(self._uuid), domid)
 
     def cancel(self) -> None:
@@ -191,12 +193,14 @@ class UuidReservation:
 
 
 class OrphanedFrames(RetainedFrames):
-    """The pages of an orphan that held a replica. close() destroys it, unless the next replica's domain already has."""
+    """Retains the pages of the paused domain in which an earlier secondary process kept a replica. close() destroys
+    that domain, unless it is already gone or leave() was called.
+    """
 
     def __init__(
         self, domains: DomainControl, reservation: UuidReservation, uuid: str, domid: int, cancelled: Callable[[], bool]
     ) -> None:
-        """Raises HypervisorError, and has then destroyed the orphan."""
+        """Map the pages of the orphaned domain `domid`. If that fails, destroy the domain and raise HypervisorError."""
         self._domains, self._uuid, self._domid = domains, uuid, domid
         self._reservation: UuidReservation | None = reservation
         super().__init__(domains, domid, None, cancelled)
@@ -243,8 +247,9 @@ def unpause_guest(
     domid: int,
     pages: int | None = None,
 ) -> None:
-    """Record FINISHED, announce the guest, and let its complete domain run. `pages`: see DomainControl.set_memory().
-    Raises CheckpointdError and OSError, but never after it has unpaused the domain.
+    """Store the failover phase FINISHED, start to send gratuitous ARP, and unpause the guest's complete domain.
+    `pages`: its size, for the balloon target; None: its present size. Raises CheckpointdError and OSError, but never
+    after it has unpaused the domain.
     """
     try:
         domains.set_memory(domid, pages)
@@ -274,7 +279,7 @@ def unpause_guest(
 
 
 class FailoverResumer:
-    """Finishes a failover that an earlier process started. The new term is stored, and the old guest is stopped.
+    """Finishes a failover that an earlier process started, after it had stored the new term and stopped the old guest.
 
     Complete epochs only (invariant 2): a domain is unpaused only if it is known to hold the last acknowledged epoch.
     That takes three conditions. The failover record is in phase SEALED (it has that epoch's memory) or FINISHED. The
@@ -324,7 +329,9 @@ class FailoverResumer:
         return found.domid
 
     def _destroy_unfinished(self, uuid: str) -> None:
-        """Destroy the domain whose xl was killed with the secondary. A boot of the guest may need its memory."""
+        """Destroy the guest's unfinished incoming domain, which remains if xl was killed together with the secondary. A
+        boot of the guest may need its memory.
+        """
         for found in self._domains.all_of(uuid):
             if found.name.endswith(INCOMING) and found.domid == self._incoming_files.domid(uuid):
                 self._domains.destroy(found.domid, self._limits.destroy)
@@ -338,7 +345,7 @@ class FailoverResumer:
             )  # a killed xl that is stuck in the kernel cannot change the domain
 
     def _unpause(self, record: FailoverRecord, found: DomainEntry) -> None:
-        """Record FINISHED, and unpause the domain."""
+        """Log that the interrupted failover continues, store the phase FINISHED, and unpause the domain."""
         log.warning(
             "%s: Resuming the interrupted failover to epoch %d (phase %s). Domain %d holds the complete epoch. No "
             "action is needed.",

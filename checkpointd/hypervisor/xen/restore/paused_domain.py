@@ -27,7 +27,9 @@ class DomainEntry:
 
     @property
     def is_contained(self) -> bool:
-        """Whether it can reach neither the network nor a volume now, so that it may be only a copy of the guest."""
+        """Whether the domain is paused or a shell. It can then reach neither the network nor a volume, and so may be
+        only a copy of the guest.
+        """
         return self.paused or self.is_shell
 
 
@@ -51,14 +53,14 @@ class DomainControl(Protocol):
 
 
 class PausedDomain(Protocol):
-    """A domain whose memory the caller fills (memory.py). It has no registers before finish(), so it executes nothing
-    even if it is unpaused. Only interrupt() is thread-safe. The other methods raise CheckpointdError and OSError, after
-    which only abort() is called.
+    """A paused domain that holds a replica's memory, which the caller fills (memory.py), until finish() makes it the
+    guest. It has no registers before that, so it executes nothing even if it is unpaused. Only interrupt() is
+    thread-safe. The other methods raise CheckpointdError and OSError, after which only abort() is called.
     """
 
     @property
     def domid(self) -> int | None:
-        """Set from create() until abort()."""
+        """The domain's ID from create() until abort(); otherwise None."""
         ...
 
     @property
@@ -67,18 +69,19 @@ class PausedDomain(Protocol):
         ...
 
     def create(self, config: str, static_records: bytes, started: Callable[[HostIdentity | None], None]) -> None:
-        """Create the domain from `config`, libxl's JSON, with a suffix after NAME and with the guest's CPU policy.
-        `started` is called with the process that creates it, before that can do so.
+        """Create the domain from `config` (libxl's JSON), with the CPU policy in `static_records`. Its name is the
+        guest's with a suffix. `started` is called with the xl or libxl process, before that process can create the
+        domain.
         """
         ...
 
     def check(self) -> None:
-        """Raise if finish() can no longer work although the domain exists. Never blocks."""
+        """Raise an error if the domain still exists, but finish() would fail, as after xl has exited. Never blocks."""
         ...
 
     def finish(self, context: bytes, devices: bytes) -> None:
-        """Load an epoch's tail records and device model state, and connect the devices. The domain stays paused. It is
-        renamed to NAME last, which proves to a later process that it is complete.
+        """Load an epoch's CPU state (`context`) and device model state, and connect the devices. The domain stays
+        paused. It gets the guest's name last, which proves to a later process that it is complete.
         """
         ...
 
@@ -87,7 +90,7 @@ class PausedDomain(Protocol):
         ...
 
     def abandon(self) -> None:
-        """Have the unfinished domain outlast this process, as an orphan (orphans.py). No method is called later."""
+        """Leave the unfinished domain for the next secondary process (orphans.py). No method is called afterwards."""
         ...
 
     def abort(self) -> None:

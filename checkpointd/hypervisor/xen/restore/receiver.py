@@ -61,7 +61,9 @@ class XlTimeouts:
 
 
 class XlReceiver:
-    """Implements PausedDomain with one xl, for HVM and PVH guests. xl never unpauses the domain (invariant 5)."""
+    """Keeps the replica of an HVM or PVH guest in the domain of a waiting `xl migrate-receive`. Implements
+    PausedDomain. xl never unpauses the domain (invariant 5).
+    """
 
     rings = ()  # libxl introduces the domain to dom0's daemons in finish()
 
@@ -124,7 +126,7 @@ class XlReceiver:
         self._interrupted = True
 
     def abandon(self) -> None:
-        """Kill xl, which would destroy the domain at the end of its input."""
+        """Kill xl, so that the domain outlasts this process. xl would destroy it at the end of its input."""
         process, self._process = self._process, None
         if process is not None:
             self._kill(process)
@@ -196,8 +198,8 @@ class XlReceiver:
         return process.poll() is not None
 
     def _send_until(self, done: Callable[[], bool], limit: float, failure: str) -> None:
-        """Write the pending records until `done`, for at most `limit` seconds. `done` is called once more after the
-        deadline, because this process may have been stopped while xl did its work.
+        """Write the pending records to xl until `done` returns True. Raises HypervisorError after `limit` seconds.
+        `done` is called once more after the deadline, because this process may have been stopped while xl did its work.
         """
         deadline = self._clock() + limit
         while not self._interrupted:
@@ -246,7 +248,9 @@ class XlReceiver:
     # ------------------------------------------------------------ the domain
 
     def _incoming(self) -> list[DomainEntry]:
-        """Return the guest's unfinished domains, from this xl or an earlier one. A new domain briefly has no name."""
+        """Return the guest's paused, unfinished domains, from this xl or an earlier one. That includes domains without
+        a name, because a new domain briefly has none.
+        """
         return [
             found
             for found in self._domains.all_of(self.uuid)
@@ -254,7 +258,7 @@ class XlReceiver:
         ]
 
     def _held(self) -> DomainEntry | None:
-        """Return the domain of create(), if it still exists."""
+        """Return the domain that create() has made; None if it no longer exists."""
         here = self._domains.all_of(self.uuid)
         return next((found for found in here if found.domid == self.domid), None)
 
@@ -275,14 +279,14 @@ class XlReceiver:
             self._log_line(rest)
 
     def _log_line(self, line: bytes) -> None:
-        """Log a line, and keep it for _failed()."""
+        """Log a line of xl's stderr, and keep it for the message of a later error."""
         text = line[:LINE_MAX].decode(errors="replace").strip()
         if text:
             self._lines.append(text)
             log.info("%s: xl: %s", self.uuid, text)
 
     def _failed(self, what: str) -> HypervisorError:
-        """Build an error from the predicate `what` and xl's last output."""
+        """Return an error with xl's last output. `what`: how xl has failed, such as "exited with code 1"."""
         if self._listener is not None and self._process is not None and self._process.poll() is not None:
             self._listener.join(STDERR_TIMEOUT)
         output = f" Last output: {' | '.join(self._lines).removesuffix('.')}." if self._lines else ""

@@ -29,13 +29,15 @@ YIELD: Final = 0.0001  # s between two extents of a move. Python's locks are not
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """What a domain is created from."""
+    """The guest's configuration and static records (its CPU policy), from which the replica's domain is built."""
 
     info: DomainInfo
     static_records: bytes
 
     def needs_same_domain(self, other: Description) -> bool:
-        """Return whether they differ at most in the term, the primary's domid and the balloon target."""
+        """Return whether one domain suits both descriptions: they have the same name, static records and configuration,
+        apart from the primary's domid and the balloon target.
+        """
         ours, theirs = (
             (each.info.name, each.static_records, with_memory_for(str(each.info.config["xl"]), each.info.nr_pfns))
             for each in (self, other)
@@ -44,10 +46,12 @@ class Description:
 
 
 class ReplicaDomain:
-    """Implements ReplicaMemory. The pages outlive each domain (memory.py), so no failure here loses the replica.
+    """Keeps a replica's pages in a paused domain, and replaces that domain if it is lost. Implements ReplicaMemory. The
+    pages outlive each domain (memory.py), so no failure here loses the replica.
 
-    The caller serializes the methods, except reserve(), release() and the properties. maintain() starts a thread, for
-    which the others wait. They raise CheckpointdError and OSError unless noted otherwise.
+    The caller serializes the methods, except reserve(), release() and the properties. maintain() may start a
+    replacement on a thread, for which the other methods wait. Methods raise CheckpointdError and OSError unless noted
+    otherwise.
     """
 
     def __init__(
@@ -77,7 +81,7 @@ class ReplicaDomain:
         self._uuid = description.info.uuid
         self._domain: PausedDomain | None = None
         self._loaded: int | None = None  # a domain that may have got registers, and is not known to have stayed paused
-        self._has_run = False  # such a domain has changed the pages
+        self._has_run = False  # the domain in `_loaded` has run, and so has changed the pages
         self._finish_failed = False  # only the last candidate is used then
         self._not_before = 0.0  # of the next replacement, on `clock`
         self._cancelled = False
@@ -127,7 +131,9 @@ class ReplicaDomain:
         )
 
     def describe(self, description: Description) -> None:
-        """Set the description of the replica's epoch. Never blocks or raises."""
+        """Set the guest's description as of the replica's epoch. If the present domain does not suit it, the next
+        maintain() or ensure() replaces that domain. Never blocks or raises.
+        """
         if not description.needs_same_domain(self._description):
             self._description, self.domid = description, None
             self._not_before, self._finish_failed, self.failure = 0.0, False, None
@@ -164,7 +170,9 @@ class ReplicaDomain:
     # ------------------------------------------------------------ promotion
 
     def finish(self, replica: ReplicaView) -> None:
-        """Make the domain of ensure() the complete guest, still paused. Then call hand_over() or discard()."""
+        """Load the replica's CPU and device state into the domain that ensure() has returned, and connect its devices.
+        The domain stays paused. Call hand_over() or discard() afterwards.
+        """
         assert self._domain is not None, "ensure() was called"
         self._loaded, self.domid, self._finish_failed = self.domid, None, True
         with self.lock:
@@ -172,7 +180,7 @@ class ReplicaDomain:
         self._domain.finish(replica.context, replica.devices)
 
     def hand_over(self) -> None:
-        """Leave the domain to the guest, so that close() only unmaps it."""
+        """Release the domain, which now runs the guest, so that close() unmaps its memory but does not destroy it."""
         self._domain = None
 
     def discard(self) -> None:
@@ -221,7 +229,7 @@ class ReplicaDomain:
             raise HypervisorError(f"Domain {domid} was destroyed. To remove a replica, end the guest's protection.")
         if found.shut_down:
             raise HypervisorError(f"Domain {domid} was shut down or suspended. Do not save or migrate a replica.")
-        if not (found.is_shell or found.name.endswith(INCOMING)):  # the next process would take it for complete
+        if not (found.is_shell or found.name.endswith(INCOMING)):  # the next process would treat it as complete
             raise HypervisorError(f"Domain {domid} was renamed, or is being destroyed. Do not rename a replica.")
         if not found.paused:
             log.warning(
@@ -286,7 +294,7 @@ class ReplicaDomain:
     def _create_as(self, domain: PausedDomain, description: Description) -> PausedDomain:
         info, self._domain = description.info, domain
         try:
-            if self._cancelled:  # _cancel() has not seen this domain
+            if self._cancelled:  # _cancel() ran before this domain was set
                 domain.interrupt()
             name = self._reservation.name(info.name)
             config = with_name(with_memory_for(str(info.config["xl"]), info.ram_pages), name)
@@ -308,7 +316,7 @@ class ReplicaDomain:
         raise HypervisorError("Moving the memory was interrupted. The replica is intact. No action is needed.")
 
     def _cancel(self) -> None:
-        """End a replacement that is in progress."""
+        """Interrupt the thread that is replacing the domain, if there is one, and wait until it has finished."""
         self._cancelled = True
         if self._replacing.running:
             if (domain := self._domain) is not None:

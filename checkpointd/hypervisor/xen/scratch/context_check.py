@@ -1,8 +1,9 @@
 """Checks that this host's Xen can load a guest's HVM context, by loading it into a scratch domain.
 
-xl passes the context to Xen only at the failover, so a paused domain does not prove this. Neither do version numbers:
-Xen rejects a record that is longer than its own, and the LAPIC record has grown within stable series. Comparing lengths
-would miss the records that a new domain does not have, and the values that Xen validates.
+xl passes the context to Xen only at the failover, so the replica's paused domain does not prove that Xen accepts it.
+Neither do version numbers: Xen rejects a record that is longer than its own, and the LAPIC record has grown within
+stable series. Comparing lengths would miss the records that a new domain does not have, and the values that Xen
+validates.
 
 The scratch domain gets all that the result depends on (Xen, arch/x86/hvm/save.c and its load handlers): the guest's
 type, which selects the emulated devices, its vCPUs, paging mode, CPU policy and Viridian features, and the top-level
@@ -37,7 +38,9 @@ _UNRELATED: Final = (-errno.ENOMEM, -errno.ESRCH)  # errors that do not depend o
 
 
 class ContextCheck:
-    """Checks one guest, once for each of its domains. Only `unverified` may be used by other threads."""
+    """Checks that this host's Xen can load one guest's HVM context. The check is repeated for each new domain of the
+    guest. Other threads may only read `unverified`.
+    """
 
     def __init__(self, libs: Any) -> None:
         self.unverified = False  # the check of the current domain could not be made
@@ -51,7 +54,7 @@ class ContextCheck:
     def start(self, info: DomainInfo, static_records: bytes) -> None:
         """Start to create the scratch domain, unless the guest's domain has passed the check. Does not wait. `info`
         must have passed permissions.require_allowed(), because its device model is executed. Raises
-        UnsupportedGuestError if that domain has failed the check: Xen does not change while this process runs.
+        UnsupportedGuestError if the guest's domain has already failed the check, because a retry would fail too.
         """
         last = self._info
         same = last is not None and (last.host, last.domid, self._static) == (info.host, info.domid, static_records)
@@ -66,8 +69,9 @@ class ContextCheck:
             self._scratch = self._create(info)
 
     def finish(self, records: bytes) -> None:
-        """If a check is due, load these tail records of an epoch, and destroy the scratch domain. Waits for its
-        creation. Raises UnsupportedGuestError if Xen rejects the guest's state; the check then stays due.
+        """If a check is due, load an epoch's CPU and platform `records` into the scratch domain, and destroy that
+        domain. Waits for its creation. Raises UnsupportedGuestError if Xen rejects the guest's state; the check then
+        stays due.
         """
         if not self._due or self._info is None:
             return
@@ -118,8 +122,8 @@ def _settings(config: str) -> dict[str, str | int]:
 
 
 def _load(libs: Any, domid: int, static_records: bytes, context: CheckpointContext) -> None:
-    """Load the guest's state into the scratch domain. Raises UnsupportedGuestError if Xen rejects it, and otherwise
-    HypervisorError.
+    """Load the guest's CPU policy and HVM context into the scratch domain. Raises UnsupportedGuestError if Xen rejects
+    them, and HypervisorError for any other failure.
     """
     failure = f"Cannot prepare the scratch domain {domid}"
     cpuid, msrs = cpu_policy(static_records)
@@ -151,7 +155,9 @@ def _load(libs: Any, domid: int, static_records: bytes, context: CheckpointConte
 
 
 def _longer_record(context: bytes, own: bytes) -> str:
-    """Describe the first record of `context` that is longer than that of this host's Xen; "": there is none."""
+    """Describe the first record of the HVM `context` that is longer than the same record in `own`, a context that this
+    host's Xen has saved. "": there is none.
+    """
     lengths = {kind: len(body) for kind, _, body in entries(own)}
     for kind, _, body in entries(context):
         if len(body) > lengths.get(kind, len(body)):

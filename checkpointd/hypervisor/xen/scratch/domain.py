@@ -1,8 +1,8 @@
 """Scratch domains: small, short-lived domains without disks or NICs, on which checkpointd tests this host's Xen.
 
-A shell runs `xl create`, waits for the end of its input, and runs `xl destroy`. So the domain is also destroyed if its
-owner is killed. If the shell is killed too, the creation of the next scratch domain destroys it. Its UUID
-identifies the owner (core/temporary.py).
+A /bin/sh process runs `xl create`, waits for the end of its input, and runs `xl destroy`. So the domain is also
+destroyed if its owner is killed. If sh is killed too, the creation of the next scratch domain destroys the orphan. A
+domain's UUID identifies its owner (core/temporary.py).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _LOGS: Final = ("/var/log/xen/qemu-dm-{}.log", "/var/log/xen/qemu-probe-{}.log",
 
 
 class ScratchDomain:
-    """One scratch domain. It is created paused. Not thread-safe."""
+    """One small, short-lived domain on which checkpointd tests Xen. It is created paused. Not thread-safe."""
 
     def __init__(self, libs: Any, kernel: bytes, settings: Mapping[str, str | int], *, unit: bool = False) -> None:
         """Start to create the domain, without waiting. `kernel`: an ELF file with a PVH entry point. `settings`: of
@@ -64,7 +64,9 @@ class ScratchDomain:
             raise HypervisorError(f"Cannot create a scratch domain: {error}.") from error
 
     def _script(self, kernel: str, settings: Mapping[str, str | int]) -> str:
-        """Return the shell's commands. They contain no variables, which systemd would expand."""
+        """Return the sh script that creates the domain, waits for the end of its input, and destroys the domain. It
+        contains no variables, which systemd would expand.
+        """
         config = {"name": self._name, "uuid": str(uuid.UUID(bytes=self.handle)), "memory": MEMORY, **settings}
         if settings["type"] == "hvm":  # the kernel also takes the place of the firmware, which need not be installed
             config |= {"firmware_override": kernel, "bios_path_override": kernel, "vga": "none", "vnc": 0}
@@ -110,7 +112,7 @@ class ScratchDomain:
         raise HypervisorError(f"xl has created the scratch domain {self._name}, but Xen lists none with its UUID.")
 
     def close(self, *, wait: bool = False) -> None:
-        """Destroy the domain, also one that is still being created. `wait`: for at most TIMEOUT, until it is gone."""
+        """Destroy the domain, even if it is still being created. With `wait`, block until it is gone, up to TIMEOUT."""
         for file in (self._shell.stdin, self._shell.stdout, self._files):
             assert file is not None, "both are pipes"
             file.close()

@@ -57,7 +57,7 @@ _DOMID_SELF: Final = 0x7FF0
 
 
 def kernel() -> bytes:
-    """Return the program as an ELF file."""
+    """Return the self-test's guest program as an ELF file, from which xl can build a PVH domain."""
     return stub_kernel(_CODE)
 
 
@@ -71,10 +71,10 @@ def wait_until(condition: Callable[[], object], failure: str) -> None:
 
 
 class Program:
-    """Controls the program in a domain. The methods raise HypervisorError."""
+    """Has the self-test's guest make hypercalls, through its mailbox page. The methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int) -> None:
-        """Map the mailbox."""
+        """Map the mailbox page of domain `domid`, and set the program's hypercall counter to 0."""
         self.calls = 0  # the value that the counter must have
         self._libs = libs
         page = ffi.new("void **")
@@ -109,7 +109,7 @@ class Program:
 
     @property
     def ebp(self) -> int:
-        """The value of that register after the last hypercall. The program never changes it."""
+        """The guest's EBP register after the last hypercall. The program never changes it."""
         return int(self._mailbox[_EBP])
 
     def close(self) -> None:

@@ -28,8 +28,8 @@ def create_shell(libs: Any, config: str, started: Callable[[HostIdentity], None]
     """Create the paused shell of the guest with `config` (libxl's JSON), and return its domid. Its hotplug scripts have
     run, and its vCPUs are offline, so that an unpause executes nothing.
 
-    `started` gets libxl's process before that can create a domain. `interrupt` ends the wait. Raises HypervisorError
-    and OSError; the caller must then destroy what exists of the domain.
+    `started` is called with libxl's process before it can create a domain. Setting `interrupt` ends the wait. Raises
+    HypervisorError and OSError; the caller must then destroy what exists of the domain.
     """
     domid = _run_libxl(config, started, interrupt)
     ContextLoader(libs, domid).reset_vcpus()

@@ -16,10 +16,10 @@ MIB = 1024  # KiB
 
 
 class ContextLoader:
-    """Sets the state of one shell. The methods need it paused, and raise HypervisorError."""
+    """Loads a checkpoint's CPU policy, clock and registers into one paused shell. Methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int) -> None:
-        """`libs`: from open_libs()."""
+        """Read the pfns of the shell's xenstore and console rings. `libs`: the result of open_libs()."""
         self._libs = libs
         self._domid = domid
         # The pfns that xenstored and xenconsoled have mapped, by HVM parameter. They must not be freed or written.
@@ -38,7 +38,7 @@ class ContextLoader:
             self._check(lib.xen_reset_vcpu(self._libs, self._domid, vcpu), f"reset vCPU {vcpu}")
 
     def has_rings_of(self, context: CheckpointContext) -> bool:
-        """Return whether the guest expects its rings where the shell has them."""
+        """Return whether the checkpoint has its xenstore and console rings at the same pfns as the shell."""
         return all(context.params.get(param) == pfn for param, pfn in self.rings.items())
 
     def load(self, context: CheckpointContext) -> None:
@@ -51,8 +51,8 @@ class ContextLoader:
         self._check(lib.xen_set_context(libs, domid, ffi.from_buffer("uint8_t[]", hvm), len(hvm)), "load the registers")
 
     def follow_balloon(self, store: Xenstore) -> None:
-        """Set the balloon target to the domain's size, because the guest reads it when it resumes. A target that
-        differs only by rounding and libxl's slack is the primary's, and is kept.
+        """Set the balloon target to the domain's size, because the guest reads the target when it resumes. A target
+        within libxl's slack of that size is already the primary's, and is kept.
         """
         size = _state(self._libs, self._domid).tot_pages * PAGE_KIB
         if abs(_target(store, self._domid) - size) > SLACK:
@@ -68,8 +68,8 @@ class ContextLoader:
 
 
 def end_loading(libs: Any, domid: int) -> None:
-    """Give a shell libxl's memory limit, and disable its dirty log. Call this before it is promoted, also from a later
-    process. Idempotent. Raises HypervisorError.
+    """Set a shell's memory limit to libxl's usual value, and disable its dirty log. Call this before the shell is
+    promoted; a later process may do so too. Idempotent. Raises HypervisorError.
     """
     with closing(Xenstore(libs)) as store:
         size = max(_target(store, domid), _state(libs, domid).tot_pages * PAGE_KIB)

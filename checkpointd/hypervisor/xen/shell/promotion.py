@@ -41,7 +41,7 @@ _LOADED: Final = "/libxl/{}/checkpointd-loaded"  # libxl removes this directory 
 
 @dataclass(frozen=True, slots=True)
 class ShellHost:
-    """The host on which shells are created."""
+    """Promotes, recovers and destroys the shells on this host."""
 
     domains: DomainControl
     directory: Path  # RUN_DIR/xen
@@ -59,7 +59,9 @@ class ShellHost:
         return UuidReservation(self.domains, self.incoming_files, uuid, XlTimeouts())
 
     def mark_loaded(self, domid: int) -> None:
-        """Record that the shell of a replica has all state of the checkpoint. Raises HypervisorError."""
+        """Record in xenstore that a replica's shell has the entire checkpoint, so that a later process can finish its
+        promotion. Raises HypervisorError.
+        """
         with closing(Xenstore(self.libs)) as store:
             store.write(_LOADED.format(domid), "1")
 
@@ -100,7 +102,9 @@ class ShellHost:
             isolated_port.connect(vif)
 
     def _attach_disks(self, store: Xenstore, uuid: str, domid: int, name: str) -> None:
-        """Do what the hotplug script does for a domain that xl receives."""
+        """Pass the start gate for each replicated disk of the shell, create its device, and give that to its backend.
+        The hotplug script does the same for a domain that xl receives.
+        """
         guest, state_dir = (f"/vm/{uuid}", name + INCOMING), self.failover_log.records.state_dir
         for disk in devices_of(store, domid):
             if disk.ours and store.read(f"{disk.backend}/physical-device") is None:
@@ -111,8 +115,8 @@ class ShellHost:
                     store.write(f"{disk.backend}/{key}", value)
 
     def start_monitor(self, uuid: str, domid: int) -> None:
-        """Start the monitor process of a domain that was a shell, and so has none of xl. Call this after the unpause,
-        which the start of a process would delay. An error is only logged.
+        """Start the process that applies the shutdown actions of a promoted shell, which has no monitor process of xl.
+        Call this after the unpause, which the start of a process would delay. An error is only logged.
         """
         marker = self._unmonitored(uuid, domid)
         try:
@@ -128,13 +132,15 @@ class ShellHost:
             )
 
     def _unmonitored(self, uuid: str, domid: int) -> Path:
-        """Return the file that exists from convert() until start_monitor(), which the next process may have to call."""
+        """Return the path of the file that marks a promoted shell as still needing a monitor process. It exists from
+        convert() until start_monitor(), so that the next process can start the monitor if this one dies.
+        """
         return self.directory / f"{uuid}.{domid}.unmonitored"
 
     def recover(self, record: FailoverRecord) -> FailoverRecord:
-        """Convert the shell of an interrupted failover if it is the complete guest, so that FailoverResumer finds a
-        finished domain. Destroy any other shell of the guest. Returns the record that applies afterwards. Raises
-        CheckpointdError and OSError.
+        """Promote the paused shell of an interrupted failover if it has the entire checkpoint, so that FailoverResumer
+        only has to unpause it. Destroy any other shell of the guest. Returns the failover record that applies
+        afterwards. Raises CheckpointdError and OSError.
         """
         for found in self.domains.all_of(record.uuid):
             if not found.is_shell:
@@ -161,7 +167,10 @@ class ShellHost:
         OverlayDevices(uuid).remove()
 
     def adopt_orphans(self, with_shell: set[str]) -> dict[str, MapPages]:
-        """See Hypervisor. `with_shell`: the UUIDs of all shells and incoming domains."""
+        """Destroy the secondary VMs and overlay devices of earlier secondary processes, and return by UUID a function
+        that retains the memory of each orphaned replica. The domain of a sealed failover is kept. `with_shell`: the
+        UUIDs of all shells and incoming domains. See Hypervisor.
+        """
         retained: dict[str, MapPages] = {}
         for uuid in sorted(with_shell | {each for each in overlay_devices.guests() if not is_drill_copy(each)}):
             try:
@@ -182,7 +191,7 @@ class ShellHost:
         return retained
 
     def _orphaned_replica(self, uuid: str) -> int | None:
-        """Return the paused domain in which an earlier process has kept the guest's replica."""
+        """Return the domid of the paused domain in which an earlier process has kept the guest's replica, or None."""
         domid = self.incoming_files.domid(uuid)
         found = (each for each in self.domains.all_of(uuid) if each.domid == domid and each.paused)
         return domid if any(each.name.endswith((REPLICA_SHELL, INCOMING)) for each in found) else None

@@ -29,7 +29,7 @@ from checkpointd.util.proc import HostIdentity
 
 
 class ReplicaShell:
-    """One domain, from its creation until it is finished or destroyed."""
+    """The paused shell that holds a PVH guest's replica, until it is promoted or destroyed. Implements PausedDomain."""
 
     def __init__(self, host: ShellHost, uuid: str) -> None:
         self.domid: int | None = None
@@ -55,7 +55,9 @@ class ReplicaShell:
         self._bridges = {vif: _bridge_of(vif) for vif in interfaces(devices)}
 
     def check(self) -> None:
-        """See PausedDomain. A restart of dom0's network, for example, removes the vifs from their bridges."""
+        """Raise HypervisorError if the shell's name, a disk backend or a vif's bridge has changed since create(). A
+        restart of dom0's network, for example, removes the vifs from their bridges.
+        """
         with closing(Xenstore(self._host.libs)) as store:
             for node, value in self._nodes.items():
                 if store.read(node) != value:
@@ -65,7 +67,9 @@ class ReplicaShell:
                 raise HypervisorError(f"Interface {vif} is down, or is no longer on its bridge.")
 
     def finish(self, context: bytes, devices: bytes) -> None:
-        """See PausedDomain. A PVH guest has no device model, so `devices` is empty."""
+        """Load the checkpoint's clock and registers (`context`), attach the disks, and give the shell the guest's name.
+        It stays paused. A PVH guest has no device model, so `devices` is empty.
+        """
         assert self.domid is not None, "create() was called"
         self.check()
         loader, checkpoint = ContextLoader(self._host.libs, self.domid), CheckpointContext.parse(context)
@@ -83,11 +87,11 @@ class ReplicaShell:
         self._host.convert(self._uuid, self.domid)
 
     def interrupt(self) -> None:
-        """See PausedDomain. finish() waits for no other process, so this affects only create()."""
+        """Make a current or later create() fail soon. This does not affect finish(), which waits for no process."""
         self._interrupted.set()
 
     def abandon(self) -> None:
-        """Do nothing: a shell depends on no process."""
+        """Do nothing: a shell outlasts this process anyway, because no xl process is waiting on it."""
 
     def abort(self) -> None:
         if not self._may_exist:

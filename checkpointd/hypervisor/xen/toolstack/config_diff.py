@@ -23,7 +23,8 @@ _SECTIONS: Final = ("c_info", "b_info", "type.hvm", "type.pvh", "arch_x86")  # x
 
 
 def with_macs_of(stored: str, parsed: str) -> str:
-    """Return `parsed`, in which each vif without a MAC address has its present one. libxl would draw a new address.
+    """Return the configuration `parsed`, in which each vif without a MAC address gets the one that it has in `stored`.
+    libxl would otherwise generate a new address.
 
     A vif is identified by its bridge, or else by its position.
     """
@@ -40,7 +41,7 @@ def with_macs_of(stored: str, parsed: str) -> str:
 
 
 def differences(stored: str, parsed: str) -> tuple[str, ...]:
-    """Describe each setting that a boot from `parsed` would change. Passwords are omitted."""
+    """Describe each setting in which `parsed` differs from the guest's `stored` configuration. Passwords are hidden."""
     return tuple(_compare("", _normalized(stored), _normalized(with_macs_of(stored, parsed))))
 
 

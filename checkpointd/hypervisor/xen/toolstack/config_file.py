@@ -29,8 +29,9 @@ _HOLE_PFNS: Final = 1 << 18  # 1 GiB: an allowance for the MMIO hole, above whic
 
 
 def redefine(old: DomainInfo, text: str, allowed: AllowLists) -> Definition:
-    """Return the definition of the guest `old` in the file with this `text`, with the sizes of this host's volumes.
-    Raises UsageError, UnsupportedGuestError, VolumeError and HypervisorError.
+    """Return the definition that the xl configuration `text` gives the guest `old`, with its differences from the
+    present one. Disks get the sizes of this host's volumes. Raises UsageError, UnsupportedGuestError, VolumeError and
+    HypervisorError.
     """
     stored = str(old.config["xl"])
     new = xl.XlConfig.of(config_diff.with_macs_of(stored, parse(text, old.uuid)))
@@ -85,12 +86,14 @@ def _require_supported(old: DomainInfo, new: xl.XlConfig) -> None:
 
 
 def find(guest: DomainInfo) -> tuple[Path, str] | None:
-    """Return the file of a guest, and its text. Of several, NAME.cfg is preferred."""
+    """Return the path and the text of a guest's xl file in /etc/xen, or None. Of several, NAME.cfg is preferred."""
     return min((each[1:] for each in _files([guest])), key=lambda each: each[0].stem != guest.name, default=None)
 
 
 def _files(guests: Iterable[DomainInfo]) -> Iterator[tuple[DomainInfo, Path, str]]:
-    """Yield each file of these guests with its text. A file belongs to a guest by its uuid, or without one by name."""
+    """Yield (guest, path, text) for each xl file in /etc/xen that defines one of `guests`. A file is matched by its
+    uuid, or by its name if it has no uuid.
+    """
     by_uuid = {each.uuid: each for each in guests if "xl" in each.config}
     by_name = {each.name: each for each in by_uuid.values()}
     for path in sorted(DIRECTORY.glob("*.cfg")):
@@ -102,7 +105,7 @@ def _files(guests: Iterable[DomainInfo]) -> Iterator[tuple[DomainInfo, Path, str
 
 
 def edited(guests: Iterable[DomainInfo]) -> dict[str, Problem]:
-    """See Hypervisor.edited_files()."""
+    """Return by UUID a problem for each guest whose xl file on this host differs from its definition in the cluster."""
     found = {}
     for info, path, text in _files(guests):
         if changes := _changes(info, text):
@@ -123,13 +126,15 @@ def _changes(info: DomainInfo, text: str) -> str:
 
 
 def _setting(text: str, name: str) -> str:
-    """Return a string setting of a file; "": it has none. The last one counts, as in xl."""
+    """Return the string setting `name` of an xl file, without quotes; "": it is not set. The last assignment counts."""
     return values_in(text).get(name, "")[1:-1]
 
 
 @lru_cache(_CACHED_FILES)
 def parse(text: str, uuid: str) -> str:
-    """Return libxl's JSON for a file, which gets `uuid` if it has none. Creates no domain. Raises HypervisorError."""
+    """Have xl convert the configuration `text` to libxl's JSON. `uuid` is added if the text sets none. Creates no
+    domain. Raises HypervisorError.
+    """
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".cfg") as file:  # xl reads only regular files
         file.write(text if _setting(text, "uuid") else f'{text}\nuuid = "{uuid}"\n')
         file.flush()

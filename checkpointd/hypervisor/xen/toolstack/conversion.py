@@ -41,7 +41,7 @@ _MARK: Final = b"prepare-virtio"  # the last step of PREPARE writes it there
 
 
 def values_in(text: str) -> dict[str, str]:
-    """Return the settings of a file. As in xl, the last `=` counts, and `+=` extends a string or a list."""
+    """Return the unparsed value of each setting in an xl file. As in xl, the last `=` counts, and `+=` extends it."""
     values: dict[str, str] = {}
     for name, extends, value in _ASSIGNMENT.findall(text):
         if name:
@@ -50,7 +50,9 @@ def values_in(text: str) -> dict[str, str]:
 
 
 def edit(text: str, settings: Settings) -> str:
-    """Return the file with these settings. Each replaces its first assignment, or is appended."""
+    """Return the xl file `text` with `settings` applied. Each replaces its first assignment or is appended, and None
+    removes the setting.
+    """
     pending = dict(settings)
 
     def replace(found: re.Match[str]) -> str:
@@ -63,8 +65,8 @@ def edit(text: str, settings: Settings) -> str:
 
 
 def needed(text: str, config: Mapping[str, Any], *, virtio: bool) -> Settings:
-    """Return the settings with which the guest of this file can be protected. `config`: of the file, with the running
-    guest's MAC addresses. `virtio`: also convert it to a virtio guest.
+    """Return the settings to change in the xl file `text` so that its guest can be protected; None removes a setting.
+    `config`: the parsed file, with the running guest's MAC addresses. `virtio`: also convert it to a virtio guest.
     """
     given, build = values_in(text), config["b_info"]
     settings: Settings = {"maxmem": None}  # memory beyond the initial size would be populated on demand
@@ -87,7 +89,9 @@ def needed(text: str, config: Mapping[str, Any], *, virtio: bool) -> Settings:
 
 
 def _disk(string: str, disk: Mapping[str, Any], *, virtio: bool) -> str:
-    """Convert an element of `disk`. One that cannot be replicated is kept, and config_file.redefine() refuses it."""
+    """Return an element of the xl file's `disk` list, rewritten so that a writable disk is replicated. A disk that
+    cannot be replicated is returned unchanged, and config_file.redefine() refuses it.
+    """
     is_plain = disk.get("format") == "raw" and disk.get("script", "block") == "block" and "backend_domname" not in disk
     renames = virtio and not reaches_qemu(disk) and not is_replicated(disk.get("script"))
     if disk.get("is_cdrom") or not is_plain or not (disk.get("readwrite") or renames):
@@ -99,7 +103,9 @@ def _disk(string: str, disk: Mapping[str, Any], *, virtio: bool) -> str:
 
 
 def _vif(string: str, nic: Mapping[str, Any], *, virtio: bool) -> str:
-    """Convert an element of `vif`. Without a MAC address, the guest would get another one at each start."""
+    """Return an element of the xl file's `vif` list with its MAC address added, and for `virtio` its model. Without a
+    fixed address, the guest would get another one at each start.
+    """
     old = [*filter(str.strip, string[1:-1].split(","))]
     new = [each for each in old if not (virtio and re.match(r"\s*(model|type)\s*=", each))]
     if "mac" in nic and not any(re.match(r"\s*mac\s*=", each) for each in old):
@@ -115,7 +121,9 @@ def boot_disk(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
 
 
 def virtio_obstacles(config: Mapping[str, Any], sector: bytes) -> Iterator[str]:
-    """Yield why the guest cannot boot as a virtio guest, as clauses. `sector`: the first 512 bytes of boot_disk()."""
+    """Yield why the guest cannot boot as a virtio guest, as a clause for a message. `sector`: the first 512 bytes of
+    its boot disk.
+    """
     build, disk = config["b_info"], boot_disk(config)
     hvm = build.get("type.hvm", {})
     if disk is None or hvm.get("boot", "").startswith("n") or "nfsroot=" in build.get("cmdline", ""):
@@ -129,7 +137,7 @@ def virtio_obstacles(config: Mapping[str, Any], sector: bytes) -> Iterator[str]:
 
 
 def is_prepared(sector: bytes) -> bool:
-    """Return whether PREPARE has completed in the guest. `sector`: as for virtio_obstacles(). GRUB alone is no
-    evidence: a cloud image has it, but lacks xen_nopv and stable names for its devices.
+    """Return whether the script checkpointd-prepare-virtio has completed in the guest, by its mark in `sector`, the
+    start of the boot disk. GRUB alone is no evidence: a cloud image has it without xen_nopv and stable device names.
     """
     return _MARK in sector

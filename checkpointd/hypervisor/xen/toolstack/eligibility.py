@@ -217,8 +217,8 @@ class BuildInfo:
 
 
 def pvh_boot_loader(config: Mapping[str, Any]) -> str:
-    """Return what a PVH guest needs in place of a `kernel` that is a GRUB for PV: the path of a GRUB, or "pygrub" for
-    the menu of GRUB 0.97. "": the guest has no such kernel, or runs it in the PV shim.
+    """Return the boot loader that a PVH guest needs if its `kernel` is a GRUB for PV guests: the path of the GRUB for
+    PVH, or "pygrub" in place of GRUB 0.97. "": the guest has no such kernel, or runs it in the PV shim.
     """
     build = config.get("b_info", {})
     directory, _, name = str(build.get("kernel") or "").rpartition("/")
@@ -332,7 +332,9 @@ def outdated_driver(drivers: Iterable[str]) -> str | None:
 
 
 def ahci_problem(build: Mapping[str, Any]) -> Problem | None:
-    """Return why a guest with this `b_info` cannot be protected while it uses its emulated disks."""
+    """Return a problem if the guest's emulated disks are AHCI, whose DMA bypasses the dirty log. It applies only while
+    the guest has no PV drivers. `build`: `b_info` of libxl's configuration.
+    """
     if build.get("type.hvm", {}).get("hdtype") != "ahci":
         return None
     return Problem(

@@ -43,12 +43,12 @@ class XenPaths:
     ovmf: tuple[str, ...] = ("usr/share/ovmf/OVMF.fd", "usr/lib*/xen*/boot/ovmf*", "usr/local/lib*/xen*/boot/ovmf*")
 
     def firmware(self, bios: str) -> tuple[str, ...]:
-        """Return the patterns for a value of `bios` in xl.cfg(5)."""
+        """Return the glob patterns of the firmware file for `bios`, a value of that setting in xl.cfg(5)."""
         return {"seabios": self.seabios, "ovmf": self.ovmf}.get(bios, ())
 
 
 def paths_in(library: bytes) -> XenPaths:
-    """Return the paths in the content of a libxenlight. A path that is not recognized keeps its default."""
+    """Extract the script, QEMU and firmware paths from the bytes of libxenlight.so. A missing one keeps its default."""
     strings = [path.decode() for path in _PATH.findall(library)]
 
     def patterns(kind: str) -> tuple[str, ...]:

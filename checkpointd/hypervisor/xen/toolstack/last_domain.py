@@ -32,10 +32,11 @@ RECREATE_TIMEOUT: Final = 10.0
 @dataclass(frozen=True, slots=True)
 class _LastDomain:
     end: EndReason | None = None
-    missing_since: float | None = None  # monotonic s, which all processes share; None: it was not missed yet
+    missing_since: float | None = None  # monotonic s, which all processes share; None: the domain was not found missing
     is_final: bool = False  # checkpointd has destroyed it, so xl creates no next one
     name: str = ""  # of the domain, if it was observed
-    # The modification times of xl's logs at that moment. The logs outlast a reboot, so only equality is meaningful.
+    # The modification times of xl's logs when the domain was observed. The logs outlast a reboot, so only equality is
+    # meaningful.
     logs: tuple[float, ...] = field(default=(), compare=False)
 
     def logged_end(self) -> EndReason | None:
@@ -43,7 +44,9 @@ class _LastDomain:
 
 
 class LastDomains:
-    """The files of all guests. The agent and the engines write them; a write that fails is only logged."""
+    """Stores why each guest's last domain has ended, in one file per guest. The agent and the engines write the files;
+    a write that fails is only logged.
+    """
 
     def __init__(self, directory: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self._directory = directory
@@ -51,7 +54,9 @@ class LastDomains:
         self._lock = threading.RLock()
 
     def listing(self) -> AbstractContextManager[object]:
-        """Return the lock to hold from the start of a listing until complete(), so that none undoes a later clear()."""
+        """Return the lock to hold from the start of a listing of the domains until complete() has returned. Otherwise
+        an outdated listing could recreate a file that clear() has just removed.
+        """
         return self._lock
 
     def ended(self, uuid: str, reason: EndReason, *, is_final: bool = False) -> None:
@@ -63,7 +68,9 @@ class LastDomains:
             (self._directory / f"{uuid}.last").unlink(missing_ok=True)
 
     def complete(self, present: Mapping[str, LocalGuest]) -> dict[str, LocalGuest]:
-        """Record the guests that have a domain, and return them together with those that have had one."""
+        """Record the guests in `present`, which have a domain, and return them together with the guests whose domain is
+        gone. Such a guest is UNKNOWN while xl may still recreate it, and then has the reason for its end.
+        """
         known, guests = self._read_all(), dict(present)
         for uuid, guest in present.items():
             current = _LastDomain(guest.end, name=guest.info.name if guest.info else "")
@@ -89,7 +96,9 @@ class LastDomains:
         return guests
 
     def has_crashed(self, uuid: str, name: str, since: float) -> bool:
-        """See Hypervisor.has_crashed(). The guest has no domain."""
+        """Return whether the last domain of a guest that now has none is known to have crashed, from the guest's file
+        or xl's log. `since`: a Unix time before that domain was started.
+        """
         last = self._read_all().get(uuid)
         if last and last.end and self._written_at(uuid) >= since:
             return last.end is EndReason.CRASH
@@ -99,7 +108,7 @@ class LastDomains:
         return xl_log.last_end(name, lambda modified: since <= modified <= time.time()) is EndReason.CRASH
 
     def _written_at(self, uuid: str) -> float:
-        """Return the Unix time of the guest's file, or the present if it was just removed."""
+        """Return the Unix time of the last write to the guest's file; the current time if it was just removed."""
         try:
             return (self._directory / f"{uuid}.last").stat().st_mtime
         except OSError:

@@ -135,8 +135,8 @@ def handle_shutdown(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> ShutdownAction | None:
-    """See Hypervisor.handle_shutdown(). `limit`: seconds to wait for another toolstack to act first. Returns the action
-    if this call has applied it.
+    """Destroy, restart or preserve a terminated domain as its configuration requires, unless another toolstack acts
+    within `limit` seconds. Returns the action if this call has applied it, and otherwise None.
     """
     who = f"Domain {info.domid} ({info.name})"
     if reason not in (EndReason.POWEROFF, EndReason.REBOOT, EndReason.CRASH):
@@ -192,7 +192,7 @@ def _configuration(info: DomainInfo, toolstack: Toolstack) -> str:
 
 
 class XlToolstack:
-    """The Toolstack of this host, implemented with Xen, xl and libxl."""
+    """Queries, destroys and restarts terminated domains with Xen, xl and libxl. Implements Toolstack."""
 
     def __init__(self, libs: Any, run_dir: Path) -> None:
         self._libs = libs
@@ -225,7 +225,9 @@ class XlToolstack:
         run(("xl", "destroy", str(domid)))
 
     def restart(self, domid: int, uuid: str, config: str) -> int:
-        """See Toolstack. Saves the configuration until the guest runs again, because xl deletes it with the domain."""
+        """Destroy the domain, recreate it from `config`, and return the new domid. `config` is saved in the run
+        directory until the guest runs again, because xl deletes its own copy with the domain.
+        """
         path = self._run_dir / "xen" / f"{uuid}.ended.json"
         command = module_command(_RECREATE)
         try:
@@ -265,8 +267,8 @@ def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIME
     """Run `command` with `text` as its input, and return its output. Raises HypervisorError if it fails or exceeds
     `limit` s.
 
-    `unit`: run it as a separate systemd unit; None: only if this process runs as one. The processes that libxl starts
-    must outlive this process, and may write to paths that are read-only for this unit.
+    `unit`: run it as a separate systemd unit; None: only if this process runs as one. That is needed because the
+    processes that libxl starts must outlive this process, and may write to paths that are read-only for this unit.
     """
     if unit is None:
         unit = runs_as_unit()

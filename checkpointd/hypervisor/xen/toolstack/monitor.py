@@ -3,11 +3,11 @@
     python -m checkpointd.hypervisor.xen.toolstack.monitor RUN_DIR DOMID UUID [--backup-for PID]
 
 A promoted secondary VM has no such process: xl's would exit at the first rollback, or boot a VM that has crashed. This
-one follows the guest across reboots. It exits when the domain is gone, and when an engine attaches, which applies the
-shutdown actions from then on (lifecycle.py).
+monitor follows the guest across reboots. It exits when the domain is gone, and when an engine attaches, which applies
+the shutdown actions from then on (lifecycle.py).
 
-The suspends of an engine, or of `checkpointd check --estimate`, may end the guest's monitor process. So they start a
-*backup*, which ignores that engine, and acts only on a shutdown that no other toolstack has handled.
+The suspends of an engine, or of `checkpointd check --estimate`, may end the guest's monitor process. So both start a
+*backup* monitor, which ignores that engine, and acts only on a shutdown that no other toolstack has handled.
 """
 
 from __future__ import annotations
@@ -52,13 +52,15 @@ BACKUP_DELAY: Final = 3 * MONITOR_TIMEOUT
 
 
 class EndRecorder(Protocol):
-    """LastDomains.ended() for one guest."""
+    """A callback that records why one guest's domain has ended, like LastDomains.ended() with its UUID bound."""
 
     def __call__(self, reason: EndReason, *, is_final: bool) -> None: ...
 
 
 def start(run_dir: Path, domid: int, uuid: str, *, as_backup: bool = False) -> None:
-    """Start the monitor process of a domain. It waits until the guest has no other one. Raises OSError."""
+    """Start a detached process that applies the domain's shutdown actions, once the guest's previous monitor has
+    exited. `as_backup`: it acts only if no other toolstack does, and ignores this process as an engine. Raises OSError.
+    """
     backup = ("--backup-for", str(os.getpid())) if as_backup else ()
     command = module_command(_MODULE, str(run_dir), str(domid), uuid, *backup)
     log_file = run_dir / "xen" / f"{uuid}.monitor.log"

@@ -45,8 +45,8 @@ _USB: Final = r"tablet|mouse|keyboard|wacom-tablet"
 
 
 def _script(kind: str) -> str:
-    """Return the pattern of a hotplug script in Xen's script directory. Its other files are shell libraries, and
-    programs such as launch-xenstore.
+    """Return a regular expression for the `kind` ("block" or "vif") of hotplug scripts in Xen's script directory. It
+    excludes the other files there: shell libraries, and programs such as launch-xenstore.
     """
     return rf"(/etc/xen/scripts/)?([\w-]+-)?{kind}([-_][\w.-]+)?(?<!-common\.sh)"
 
@@ -91,7 +91,7 @@ _UNSET: Final[tuple[object, ...]] = (None, "False", "<default>", [], {})
 
 
 class Setting(NamedTuple):
-    """A privileged setting."""
+    """A value in a guest's configuration that gives access to dom0, and so needs this host's permission."""
 
     name: str
     value: str
@@ -120,12 +120,12 @@ def require_allowed(
 
 
 def require_volumes(paths: Iterable[Path], allowed: AllowLists) -> None:
-    """Like require_allowed(), for the volumes of replicated disks alone."""
+    """Raise HypervisorError unless this host's lists allow each of `paths` as the volume of a replicated disk."""
     _require(_settings_in([*map(str, paths)], "disks", "pdev_path"), allowed, resolve=True)
 
 
 def denied_settings(config: str, allowed: AllowLists) -> list[Setting]:
-    """Return the settings for which require_allowed() refuses a valid `config`."""
+    """Return the privileged settings of `config` (valid libxl JSON) that this host's lists do not allow."""
     return [each for each in privileged_settings(config) if _objection(each, allowed, resolve=True)]
 
 
@@ -162,8 +162,8 @@ def _objection(setting: Setting, allowed: AllowLists, *, resolve: bool) -> str |
 
 
 def privileged_settings(config: str, replicated: Collection[str] | None = None) -> Iterator[Setting]:
-    """Yield the privileged settings of `config`. Raises ValueError, TypeError, AttributeError or RecursionError if it
-    is malformed.
+    """Yield the settings of `config` (libxl's JSON) that need this host's permission. `replicated`: as for
+    require_allowed(). Raises ValueError, TypeError, AttributeError or RecursionError if `config` is malformed.
     """
     document = json.loads(config, object_pairs_hook=_unambiguous)
     build = document.get("b_info", {})
@@ -183,8 +183,8 @@ def privileged_settings(config: str, replicated: Collection[str] | None = None) 
 
 
 def _unambiguous(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Build a JSON object, unless libxl would read it differently: it uses the first of two equal keys where Python
-    uses the last, and ends a key at a NUL.
+    """Build a JSON object from `pairs`. Raises ValueError if libxl would read it differently: libxl uses the first of
+    two equal keys where Python uses the last, and ends a key at a NUL.
     """
     fields = dict(pairs)
     if len(fields) != len(pairs) or any("\0" in key for key in fields):
@@ -211,8 +211,9 @@ def _settings_in(value: object, parent: str, field: str) -> Iterator[Setting]:
 
 
 def _matches(setting: str, pattern: str) -> bool:
-    """Match as a shell does. The * in `serial=file:/var/log/*` must not cover a way out of that directory or a further
-    QEMU option, so a value with `..` or a comma matches only literally, or by a pattern that allows every value.
+    """Return whether `setting` (NAME=VALUE) matches the shell `pattern`. A value with `..` or a comma matches only
+    literally, or a pattern that allows every value: the * in `serial=file:/var/log/*` must not cover a path outside
+    that directory, or a further QEMU option.
     """
     if ".." in setting or "," in setting:
         return pattern in (glob.escape(setting), "*", f"{setting.partition('=')[0]}=*")

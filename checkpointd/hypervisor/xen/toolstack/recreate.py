@@ -7,9 +7,9 @@ code 1: the domain could not be created. `--replace` first destroys the guest's 
 guest's paused shell (toolstack/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even
 then, so that the guest boots its own kernel after a promotion.
 
-This is a separate process because libxl forks and takes over SIGCHLD. It performs both steps so that the guest is not
-lost if the calling process dies between them. libxl is called through ctypes: the functions used here take only
-pointers and integers, and are unchanged since 4.13 (LIBXL_API_VERSION 0x041300).
+This is a separate process because libxl forks and takes over SIGCHLD. With `--replace`, it both destroys and creates,
+so that the guest is not lost if the calling process dies between them. libxl is called through ctypes: the functions
+used here take only pointers and integers, and are unchanged since 4.13 (LIBXL_API_VERSION 0x041300).
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Libxl:
 
 
 def new_domain_config(config: str) -> str:
-    """Turn the configuration of an earlier domain into that of a new one.
+    """Return the configuration (libxl's JSON) with which to recreate a domain that had `config`.
 
     Removes the domid, and lowers the memory maximum to the last target. Otherwise Xen would populate the rest on
     demand, and such a guest cannot be protected.

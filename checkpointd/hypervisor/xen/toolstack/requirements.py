@@ -150,7 +150,9 @@ def first(root: Path, patterns: Iterable[str]) -> Path | None:
 
 
 def _boot(fields: Fields) -> Iterator[Requirement]:
-    """QEMU opens an HVM guest's kernel at every start. The other files are needed when the guest reboots."""
+    """Yield the guest's kernel, ramdisk and firmware files as requirements. QEMU opens an HVM guest's kernel at every
+    start. The other files are needed when the guest reboots.
+    """
     build, hvm = fields.get("b_info", {}), _hvm(fields)
     # A boot loader finds the kernel in the guest's own disk.
     paths = [] if build.get("bootloader") else [build.get("kernel"), build.get("ramdisk")]
@@ -218,7 +220,9 @@ def _device_model(fields: Fields) -> Iterator[Requirement]:
 
 
 def _display(display: Fields) -> Iterator[Requirement]:
-    """VNC is on by default, on the loopback address, and by default QEMU searches for a free port."""
+    """Yield the requirements of a display: its VNC and SPICE addresses, SDL window and keymap. By default VNC is on,
+    listens on the loopback address, and uses any free port.
+    """
     vnc, spice = display.get("vnc", {}), display.get("spice", {})
     listen = str(vnc.get("listen") or "127.0.0.1")
     if _is_on(vnc.get("enable"), default=True) and listen.startswith("unix:"):
@@ -272,7 +276,9 @@ def _rest(fields: Fields) -> Iterator[Requirement]:
 
 
 def _script(script: str, root: Path | None) -> Iterator[Requirement]:
-    """Yield a hotplug script and, with `root`, its interpreter, the libraries that it sources and their programs."""
+    """Yield the requirements of a hotplug script: the script itself and, with `root`, its interpreter, the libraries
+    that it sources, and the programs that they run.
+    """
     path = os.path.join((XenPaths() if root is None else installed(root)).scripts, script)
     yield Requirement(f"executable hotplug script {path}", lambda root: _is_executable(_below(root, path)))
     yield _directory("/var/log/xen")  # the probe of START_DIRECTORIES skips it if it was deleted
@@ -353,7 +359,7 @@ def _module(name: str) -> Requirement:
 
 
 def _listener(service: str, host: str, port: int) -> Requirement:
-    """Require that QEMU can listen on `host` (empty: all addresses) and `port` (0: any)."""
+    """Return the requirement that QEMU can listen on `host` (empty: all addresses) and `port` (0: any)."""
 
     def probe(_: Path) -> bool:
         # Any other name fails, because QEMU would need a name server during the failover.
@@ -406,7 +412,7 @@ def _qemu(root: Path) -> Path | None:
 
 
 def _runs(qemu: Path | None) -> bool:
-    """Return whether the program starts, which also proves that its libraries are installed."""
+    """Return whether this QEMU starts, which also proves that its libraries are installed."""
     try:
         return qemu is not None and _succeeds(str(qemu), "--version")
     except subprocess.TimeoutExpired:
@@ -414,7 +420,9 @@ def _runs(qemu: Path | None) -> bool:
 
 
 def _has_virtio_machine(root: Path) -> bool:
-    """QEMU removes a machine type after six years. For an unknown one, it lists the others instead of its options."""
+    """Return whether the installed QEMU still has the machine type of virtio guests; it removes a type after six years.
+    Given an unknown type, QEMU prints the supported machines instead of that type's options.
+    """
     command = [str(_below(root, VIRTIO_DEVICE_MODEL)), "-machine", "pc,help"]
     with suppress(OSError, subprocess.TimeoutExpired):  # see _runs()
         result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=RUN_TIMEOUT)
@@ -436,7 +444,7 @@ def _has_no_interface(name: str, root: Path) -> bool:
 
 
 def _bridge(name: str, root: Path) -> Path:
-    """Return the sysfs directory of the interface that vif-bridge uses: ethN where there is no xenbrN."""
+    """Return the sysfs directory of the bridge that vif-bridge uses for `name`. It uses ethN if xenbrN is missing."""
     if name.startswith("xenbr") and not _has_interface(name, root):
         name = name.replace("xenbr", "eth", 1)
     return root / "sys/class/net" / name
@@ -447,7 +455,9 @@ def _has_bridge(name: str, root: Path) -> bool:
 
 
 def _is_not_down(name: str, root: Path) -> bool:
-    """vif-bridge succeeds on a bridge that is down, and the guest is unreachable. A missing bridge is reported once."""
+    """Return whether the bridge is up. vif-bridge succeeds on a bridge that is down, but the guest is unreachable. A
+    missing bridge passes, because another requirement reports it.
+    """
     return not _has_bridge(name, root) or bool(_number(_bridge(name, root) / "flags") & _IFF_UP)
 
 

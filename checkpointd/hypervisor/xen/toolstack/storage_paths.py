@@ -1,8 +1,8 @@
 """Decides whether a path from etcd or from another host is among this host's storage-paths.
 
-An entry is a directory, a volume group as /dev/VG, ALL_GROUPS, or a single file or device. The last kind is always
-allowed. For the others, both the path and the target of its links must be listed, and the target must be a regular
-file, or a logical volume that this host does not use itself.
+An entry is a directory, a volume group as /dev/VG, ALL_GROUPS, or a single file or device. A path that equals an entry
+is always allowed. For any other, both the path and the target of its links must be listed, and the target must be a
+regular file, or a logical volume that this host does not use itself.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _PUBLIC_VOLUME: Final = re.compile(r"LVM-[^-]{64}")  # the UUIDs of pools and ot
 
 
 def is_listed(path: Path, entries: Iterable[str]) -> bool:
-    """Return whether an entry covers the absolute `path` as it is written. Performs no I/O."""
+    """Return whether one of the storage-paths `entries` covers the absolute `path`, without resolving links. No I/O."""
     try:
         lvm = logical_volume(path)
     except VolumeError:  # another kind of device
@@ -43,8 +43,9 @@ def is_listed(path: Path, entries: Iterable[str]) -> bool:
 
 
 def check_target(path: Path, entries: Sequence[str], root: Path = ROOT) -> str | None:
-    """Return why a path that is_listed() is not allowed, such as "leads to /etc/shadow"; None: it is. It need not
-    exist, and is not opened. Blocks while its file system does. `root` contains etc, proc and sys. Raises OSError.
+    """Check what a `path` that has passed is_listed() resolves to. Returns why it is not allowed, such as "leads to
+    /etc/shadow", or None. The path need not exist, and is not opened. Blocks if its file system hangs. `root` contains
+    etc, proc and sys. Raises OSError.
     """
     if path in map(Path, entries):
         return None
@@ -78,8 +79,8 @@ def _has_foreign_holder(device: Path) -> bool:
 
 
 def _system_devices(root: Path) -> set[str]:
-    """Return MAJOR:MINOR of this host's file systems and swap. An exclusive open would also reveal them, but could make
-    a concurrent promotion fail.
+    """Return MAJOR:MINOR of each device that holds a file system or swap of this host. An exclusive open would also
+    detect such a device, but could make a concurrent promotion fail.
     """
     found = {line.split()[2].decode() for line in (root / "proc/self/mountinfo").read_bytes().splitlines()}
     found.update(map(text_or_empty, root.glob("sys/fs/btrfs/*/devices/*/dev")))  # mountinfo has an anonymous number

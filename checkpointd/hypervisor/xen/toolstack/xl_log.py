@@ -1,4 +1,4 @@
-"""Reads the log of xl's monitor process, which is the only trace of a shutdown that this process has handled."""
+"""Reads the log of xl's monitor process. Once xl has destroyed a domain, only that log shows why it shut down."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _paths(name: str) -> tuple[Path, Path]:
 
 
 def modification_times(name: str) -> tuple[float, ...]:
-    """Return the Unix time of each log that the guest `name` has."""
+    """Return the modification time (Unix time) of each existing xl log of the guest `name`."""
     times = []
     for path in _paths(name):
         with suppress(OSError):
@@ -34,8 +34,9 @@ def modification_times(name: str) -> tuple[float, ...]:
 
 
 def last_end(name: str, is_current: Callable[[float], bool]) -> EndReason | None:
-    """Return why the guest `name` has shut down, if that is the last event of a log whose modification time
-    `is_current`. REBOOT thus means that xl has not created the next domain.
+    """Return why the guest `name` has shut down, if a shutdown is the last event in one of its xl logs; otherwise None.
+    REBOOT thus means that xl has not created the next domain. A log is read only if `is_current` accepts its
+    modification time.
     """
     for path in _paths(name):
         with suppress(OSError):
@@ -46,7 +47,9 @@ def last_end(name: str, is_current: Callable[[float], bool]) -> EndReason | None
 
 
 def is_truncated(name: str) -> bool:
-    """Return whether the file system is full, and the end of the last domain is missing from a log of `name`."""
+    """Return whether an xl log of the guest `name` may have lost the end of its last domain: the log does not record
+    that end, and its file system is full.
+    """
     for path in _paths(name):
         with suppress(OSError):
             if not os.statvfs(path).f_bavail and not _END.search(
