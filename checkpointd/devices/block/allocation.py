@@ -66,8 +66,10 @@ def create(path: Path, size: int, *, thin: bool = False) -> None:
 
 
 def require_space(data: Mapping[Path, int]) -> None:
-    """Fail unless the empty sparse ones among these volumes can together receive that many bytes each. Nothing is
-    reserved. A volume with data is not checked: it may be complete, and have holes where its source has zeros.
+    """Check that the storage of sparse volumes has space for their data. `data`: the bytes to store, by volume.
+
+    Raises VolumeError otherwise. Nothing is reserved. Only empty volumes count: one with data may be complete, and have
+    holes where its source has zeros.
     """
     needed: Counter[str] = Counter()
     for path, nbytes in data.items():

@@ -64,7 +64,7 @@ class MirrorStatus(NamedTuple):
 
     @property
     def volume_failed(self) -> bool:
-        """The kernel sets this before it completes the request, and clears it with the next table."""
+        """Whether I/O to the volume has failed. It is set before the request completes, and cleared by a new table."""
         return self.devices[0] != "A"
 
 
@@ -178,8 +178,10 @@ def clear(name: str) -> None:
 
 
 def reload_suspended(name: str, table: Table) -> None:
-    """Like exchange(), for a target that reads its metadata when it is loaded: the old one must have written it first.
-    Raises OSError.
+    """Suspend a device, and only then load and activate a new table. Raises OSError.
+
+    Use this instead of exchange() for a target that reads its metadata when it is loaded, such as dm-era. The old table
+    must have written that metadata first.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # it must not stay suspended
     try:
@@ -366,7 +368,7 @@ def _call(
 
 
 def _ioctl(fd: int, command: int, request: bytearray) -> None:
-    """The reply overwrites the request. Raises OSError."""
+    """Issue a device-mapper ioctl. The kernel's reply overwrites `request`. Raises OSError."""
     # fcntl.ioctl() keeps the interpreter lock for a buffer of this size. A command may wait for I/O that another thread
     # of this process serves (overlay_devices.py).
     number = ctypes.c_ulong(3 << 30 | _HEAD.size << 16 | 0xFD << 8 | command)

@@ -16,7 +16,7 @@ ROOT: Final = Path("/")
 
 
 class Geometry(NamedTuple):
-    """What a guest sees of a volume."""
+    """The size and the logical sector size of a volume."""
 
     size: int  # bytes
     sector: int  # bytes; the logical sector size

@@ -48,7 +48,7 @@ def is_waiting(stall: Stall | None) -> bool:
 
 
 def hung(name: str) -> Evidence:
-    """Return the evidence about a volume whose I/O hangs. Unlike a Stall, it does not change with time."""
+    """Return the failed Evidence for a volume whose I/O hangs. Its message has no duration, so it stays the same."""
     return Evidence.of(Problem("storage-stalled", f"I/O to {name} has hung for at least {LIMIT:g} s.", HINT))
 
 
@@ -83,7 +83,10 @@ class PendingCalls:
             del self._pending[key]
 
     def oldest(self) -> Stall | None:
-        """Return the oldest pending call. Never blocks."""
+        """Return the file and the duration of the oldest call that has not returned; None: there is none.
+
+        Never blocks.
+        """
         if not (pending := self._pending.copy()):
             return None
         since, name = min(pending.values(), key=lambda call: call[0])
@@ -101,7 +104,7 @@ class PendingCalls:
 
 
 class Progress:
-    """Times the requests of another process, from successive readings of a counter. Pure."""
+    """Measures how long another process's I/O has made no progress, from readings of a completion counter. Pure."""
 
     def __init__(self, name: str) -> None:
         """`name`: the volume to report."""
@@ -110,7 +113,10 @@ class Progress:
         self._since = 0.0  # s; the first reading with that count
 
     def observe(self, count: int, now: float, *, busy: bool) -> Stall | None:
-        """Take a reading made at `now` (s). `count` changes when a request completes. `busy`: one is in flight."""
+        """Record a reading made at `now` (s), and return for how long no request has completed; None: idle.
+
+        `count` changes when a request completes. `busy`: a request is in flight.
+        """
         if count != self._count:
             self._since = now
         self._count = count if busy else None
@@ -127,7 +133,10 @@ class DeviceProgress:
         self._reads, self._writes = Progress(name), Progress(name)
 
     def observe(self, stat: str, inflight: str, now: float) -> Stall | None:
-        """Take a reading of these two files in sysfs (Documentation/block/stat.rst), made at `now` (s)."""
+        """Record a reading made at `now` (s), and return the longer stall of reads and writes; None: idle.
+
+        `stat`, `inflight`: the content of the device's files of these names in sysfs (Documentation/block/stat.rst).
+        """
         fields, (reading, writing) = stat.split(), map(int, inflight.split())
         # Device-mapper counts a request when it is submitted, but adds its duration (ms) only on completion.
         reads = self._reads.observe(int(fields[3]), now, busy=reading > 0)

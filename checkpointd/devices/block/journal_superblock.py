@@ -68,7 +68,7 @@ class Position(NamedTuple):
 @codec.serializable
 @dataclass(frozen=True, slots=True)
 class Superblock:
-    """The content of one slot."""
+    """The state and the epoch of a replica's volumes, as stored in one of the two slots at the start of its journal."""
 
     number: int
     state: DiskState
@@ -111,8 +111,9 @@ def journal_of(state_dir: Path, uuid: str) -> Path:
 
 
 def mark_of(journal: Path) -> HighWaterMark:
-    """Return the mark of the numbers in a journal_of(). It is beside the ownership record, so that a restore of the
-    journal's folder does not include it.
+    """Return the high-water mark of a journal's sequence numbers, which reveals a journal that was rolled back.
+
+    Its file is beside the ownership record, so that a restore of the journal's folder does not include it.
     """
     return HighWaterMark(journal.parents[1] / "guests" / f"{journal.name}-mark")
 

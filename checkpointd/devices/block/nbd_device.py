@@ -84,8 +84,9 @@ class KernelNbd:
         )
 
     def connect_disk(self, server: socket.socket, size: int, sector: int, name: str) -> int:
-        """Like connect(), for a device that takes the place of a volume with sectors of `sector` bytes. Its server is
-        never replaced, and requests never time out.
+        """Connect a free NBD device that takes the place of a volume, and return its index. Sizes are in bytes.
+
+        Unlike with connect(), its server is never replaced, and requests never time out.
 
         The device has a write cache. xen-blkback checks for one only when it opens a disk, and otherwise a guest would
         send no flushes even after the disk has moved to its volume.

@@ -163,7 +163,7 @@ class DiskOverlay:
         return self.has_writes if (unlogged := self._unlogged) is None else unlogged.count > 0
 
     def take_unlogged(self) -> WriteSet:
-        """Return the writes to the first layer since the last call or drop(), for the overlay log."""
+        """Return the VM's writes for the overlay log: those to the first layer since the last call or drop()."""
         with self._changed:
             writes, self._unlogged = self._unlogged, WriteSet()
             if writes is None:
@@ -186,14 +186,20 @@ class DiskOverlay:
             self._changed.notify_all()
 
     def seal(self) -> list[WriteSet]:
-        """Return the layers that have writes, oldest first, for a merge. They no longer change."""
+        """Freeze the layers that have writes, and return them for a merge, oldest first.
+
+        Later writes go to a new layer.
+        """
         with self._changed:
             sealed = [layer for layer in self._layers if layer.count]
             self._layers = [*sealed, WriteSet()]
             return sealed
 
     def remove(self, layer: WriteSet) -> None:
-        """Remove the oldest sealed layer, because the base has its writes."""
+        """Remove a layer that seal() has returned, once its writes are merged into the disks below.
+
+        Start with the oldest.
+        """
         with self._changed:
             self._layers = [each for each in self._layers if each is not layer]
 

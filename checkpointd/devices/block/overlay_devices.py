@@ -43,7 +43,10 @@ class OverlayDevices:
         dm.create(dm.device_name(self._uuid, disk), dm.linear(size, self._nbd.number(index), MARGIN))
 
     def attach_all(self, overlay: DiskOverlay, disks: Iterable[str]) -> None:
-        """Call attach() for each of these disks of an overlay. Also raises StateError if that is closed."""
+        """Create the devices of these disks, and connect each to `overlay`.
+
+        Also raises StateError if that is closed.
+        """
         for disk in disks:
             with overlay.connect(disk, margin=MARGIN) as server:
                 self.attach(disk, server, *overlay.geometry(disk))

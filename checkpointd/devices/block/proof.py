@@ -1,4 +1,4 @@
-"""The value without which no function deletes, renames or begins to overwrite a volume.
+"""LossProof, which every function requires that deletes, renames or begins to overwrite a volume.
 
 Only ha/containment.py creates one. tests/unit/project/test_destructive_calls.py finds any other origin, and any
 destructive call that does not check one.
@@ -23,8 +23,10 @@ class LossProof:
         self._identities = dict(identities)
 
     def require(self, path: Path, source: Path | None = None) -> None:
-        """Raise VolumeError unless the volume at `path` is one of these, or a blank one where there was none.
-        `source`: OpenVolume.source, if the volume is open.
+        """Raise VolumeError unless this proof covers the volume at `path`.
+
+        It covers the volumes that it was created for, and a blank volume at a path that had none. `source`:
+        OpenVolume.source, if the volume is open.
         """
         try:
             if volume.identity(source or path) in self._identities.values():

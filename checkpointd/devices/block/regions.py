@@ -1,4 +1,4 @@
-"""Sets of a disk's regions, as a resync passes them on and works through them. Pure.
+"""Sets of a disk's regions, for the regions that a resync has to transfer. Pure.
 
 A disk has millions of regions, and scattered writes leave as many ranges. So sets are bitmaps (tracking/baseline.py),
 and no operation here takes a Python step for each region or range.
@@ -21,7 +21,7 @@ PACKED_MAX: Final = _HEAD.size + WINDOW // 8  # bytes
 
 
 class RegionSet(NamedTuple):
-    """Some of at most WINDOW consecutive regions of one disk."""
+    """A set of regions of one disk, as a bitmap that spans at most WINDOW consecutive regions."""
 
     disk: int  # index in DomainInfo.disks
     first: int
@@ -46,14 +46,14 @@ class RegionSet(NamedTuple):
 
     @classmethod
     def unpack(cls, packed: bytes | bytearray | memoryview) -> RegionSet:
-        """Reverse pack(), for PACKED_MIN to PACKED_MAX bytes. The bitmap ends with the last region of the set."""
+        """Decode the result of pack(), which has PACKED_MIN to PACKED_MAX bytes. The bitmap is cut after its last 1."""
         disk, first = _HEAD.unpack_from(packed)
         bitmap = unpack_bits(bytes(packed[_HEAD.size :]))
         return cls(disk, first, bitmap[: bitmap.rfind(1) + 1])
 
 
 def split(disk: int, bitmap: bytes | bytearray, first: int = 0) -> Iterator[RegionSet]:
-    """Yield the regions of a disk's bitmap from `first` on, in ascending sets of which none is empty."""
+    """Split a disk's bitmap, from the region `first` on, into non-empty RegionSets. Yield them in ascending order."""
     while (first := bitmap.find(1, first)) >= 0:
         end = bitmap.rfind(1, first, first + WINDOW) + 1
         yield RegionSet(disk, first, bytes(bitmap[first:end]))
@@ -71,7 +71,7 @@ def without(a: bytes, b: bytes) -> bytes:
 
 
 def pack_bits(bitmap: bytes) -> bytes:
-    """Return a bitmap with one bit for each region, the lowest bit first."""
+    """Pack a bitmap with one byte for each region into one bit for each region, the lowest bit first."""
     pieces = []
     for at in range(0, len(bitmap), WINDOW):
         some = bitmap[at : at + WINDOW]
@@ -81,7 +81,7 @@ def pack_bits(bitmap: bytes) -> bytes:
 
 
 def unpack_bits(packed: bytes) -> bytes:
-    """Reverse pack_bits(). The length of the result is a multiple of 8."""
+    """Expand the result of pack_bits() to one byte for each region. The length of the result is a multiple of 8."""
     pieces = []
     for at in range(0, len(packed), WINDOW // 8):
         some = packed[at : at + WINDOW // 8]
@@ -95,7 +95,7 @@ def _number(bitmap: bytes | bytearray) -> int:
 
 
 class RegionBitmap:
-    """A changing set of one disk's regions, at first empty. To empty it in ascending order takes one pass in all."""
+    """A mutable set of one disk's regions, at first empty. Popping all regions scans the bitmap only once."""
 
     def __init__(self, disk: int) -> None:
         self.count = 0  # of the regions in the set
@@ -117,7 +117,7 @@ class RegionBitmap:
         return bytes(self._bitmap[first : first + count]).ljust(count, b"\0")
 
     def sets(self) -> list[RegionSet]:
-        """See split()."""
+        """Return all regions in the set, as non-empty RegionSets in ascending order."""
         return [*split(self._disk, self._bitmap, self.first)] if self.count else []
 
     def add(self, regions: RegionSet) -> None:

@@ -38,7 +38,7 @@ def data_regions(volume: Path, first: int = 0, count: int | None = None) -> byte
     that of its disk. 0: the region is known to read as zeros; 1: it may have data, or is outside the volume. Takes one
     system call per region with data, and blocks while the storage does. Raises OSError if the volume is gone.
 
-    The result includes each write that has completed before the call. Start to track the others first.
+    The result reflects only the writes that have completed before the call, so start tracking writes first.
 
     A thin volume has known holes only while it is empty. Its mappings can be read only from a snapshot of the pool's
     metadata. A pool has one such snapshot, which backup programs need too, and which outlives a killed process.
@@ -99,7 +99,7 @@ def is_sparse(volume: Path) -> bool:
 
 
 def pool_of(volume: Path) -> Pool:
-    """Return the pool of a volume for which is_sparse() holds. Raises OSError."""
+    """Return the file system or thin pool that a sparse volume allocates from, with its free space. Raises OSError."""
     if thin := _thin_volume(volume):
         status = dm.status(thin.pool)
         used, total = (0, 0) if status == ["Fail"] else map(int, status[2].split("/"))
@@ -109,10 +109,10 @@ def pool_of(volume: Path) -> Pool:
 
 
 def _thin_volume(volume: Path) -> _ThinVolume | None:
-    """Describe a thin volume whose unmapped blocks are holes; None: it is not known to be one.
+    """Return the name and pool of a thin volume whose unmapped blocks read as zeros; None: it is not known to be one.
 
-    With an external origin, they have the origin's data. In a pool that does not zero new blocks, the first write to
-    one exposes old data in the rest of it.
+    With an external origin, unmapped blocks have the origin's data. In a pool that does not zero new blocks, the first
+    write to a block exposes old data in the rest of it.
     """
     with suppress(OSError):  # it is no device-mapper device, or this process may not query it
         name = _dm_name("{}:{}".format(*dm.number_of(str(volume))))

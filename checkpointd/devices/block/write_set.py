@@ -114,7 +114,7 @@ class WriteSet:
         return (Extent(*extents.get(index)) for index in reversed(range(len(extents))))
 
     def nth(self, disk: str, index: int) -> Extent:
-        """Return a copy of one of a disk's extents, of which there must be some. `index` wraps around."""
+        """Return a copy of a disk's extent at `index`, modulo the number of its extents. The disk must have writes."""
         extents = self._disks[disk]
         return Extent(*extents.get(index % len(extents)))
 
@@ -128,7 +128,7 @@ class WriteSet:
         return [Extent(*extents.get(index, start, end)) for index in extents.overlapping(start, end)]
 
     def overlaid(self, disk: str, content: bytes) -> bytearray:
-        """Return the head of a disk after these writes. `content`: the same bytes before them."""
+        """Return `content`, which is the first bytes of a disk, with this set's writes applied to it."""
         return apply_extents(bytearray(content), 0, self.within(disk, 0, len(content)))
 
     # ------------------------------------------------------------ all extents
@@ -158,8 +158,9 @@ class WriteSet:
         return self._disks.get(disk, _NONE).is_aligned(sector)
 
     def serialize(self, disks: Sequence[str]) -> Iterator[bytes | memoryview]:
-        """Yield consecutive pieces of an ENTRY for each extent, followed by their data. An entry names its disk by the
-        index in `disks`. Raises ValueError if one is missing there.
+        """Yield the set's binary form in pieces: first an ENTRY for each extent, and then the data of all extents.
+
+        An entry names its disk by the index in `disks`. Raises ValueError if a disk is missing there.
         """
         for disk, extents in self._disks.items():
             yield extents.table(disks.index(disk))
@@ -174,7 +175,7 @@ class WriteSet:
         return self._disks.get(disk, _NONE).gather(RUN, WRITES_MAX, zeros=True)
 
     def runs(self) -> Iterator[tuple[str, int, memoryview]]:
-        """Yield the ranges of grouped() one by one, for all disks, as disk, offset and data."""
+        """Yield disk, offset and data of each write, for all disks. Adjacent extents are joined, as in grouped()."""
         for disk in self._disks:
             for runs in self.grouped(disk):
                 for offset, data in runs.each():
@@ -182,7 +183,10 @@ class WriteSet:
 
 
 def apply_extents(content: bytearray, offset: int, extents: Iterable[Extent]) -> bytearray:
-    """Apply extents, in order, to the part of a disk that starts at `offset` and contains them. Returns `content`."""
+    """Write `extents` in order into `content`, which is a disk's data from `offset` on and covers them all.
+
+    Return it.
+    """
     for start, end, data in extents:
         content[start - offset : end - offset] = bytes(end - start) if data is None else data
     return content

@@ -56,7 +56,7 @@ class OutputBuffer(Protocol):
 
     @property
     def depth(self) -> int:
-        """The number of closed epochs that can be released separately (embedded: unlimited; sch_plug: one)."""
+        """How many closed epochs the buffer can hold and release separately; sys.maxsize: any number."""
         ...
 
     def plug(self) -> None:
@@ -70,9 +70,12 @@ class OutputBuffer(Protocol):
         ...
 
     def release_frames(self, output_epoch: int, count: int) -> None:
-        """Transmit the first `count` packets of an epoch, which an output ack covers. The epoch may be
-        open. The packets follow those of earlier epochs, which this does not release. Does nothing if it names a packet
-        beyond the newest one. Both arguments are below 2**64.
+        """Transmit the first `count` packets of `output_epoch`, because an output ack covers them.
+
+        The epoch may be open.
+
+        They leave only after the packets of earlier epochs, which this call does not release. It does nothing if it
+        names a packet beyond the newest one. Both arguments are below 2**64.
         """
         ...
 

@@ -281,7 +281,10 @@ class NetworkOutput:
                 )
 
     def _untap(self, index: int) -> None:
-        """Close the tap of an interface. `_clsact` and the state file may keep its index, which is not reused."""
+        """Close the tap of an interface.
+
+        Its index may stay in `_clsact` and the state file, because it is never reused.
+        """
         with self._lock:
             self._taps.pop(index)
             self._require_open().remove(str(index))

@@ -22,8 +22,10 @@ _ROUTED: Final = Problem(
 
 
 def check(attachments: Sequence[Attachment], interfaces: Mapping[int, Interface] | None = None) -> Problem | None:
-    """Return one problem that names all bridges without an uplink, or else one for routed vifs. A missing bridge is not
-    one of them. By default, `interfaces` are read from the kernel, which raises OSError. May run ovs-vsctl.
+    """Return a warning if a guest's network would not follow it to another host; None: it would.
+
+    The warning names all bridges without an uplink, or else reports routed vifs. A missing bridge is not reported. By
+    default, `interfaces` are read from the kernel, which raises OSError. May run ovs-vsctl.
     """
     bridges = [each.bridge for each in attachments if isinstance(each, Bridged)]
     # Only an embedded guest has an address, and it has no vif.

@@ -35,7 +35,7 @@ _PROXY_ARP: Final = {
 
 
 class IsolatedNetwork(Closing):
-    """One namespace. The constructor and the methods raise HypervisorError and OSError. Not thread-safe."""
+    """The network namespace of one drill. All methods raise HypervisorError and OSError. Not thread-safe."""
 
     def __init__(self) -> None:
         self.fd = netns.create()  # a process that inherits it keeps the namespace

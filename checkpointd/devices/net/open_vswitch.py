@@ -18,8 +18,10 @@ _COMMAND: Final = (
 
 
 def as_linux_bridges(interfaces: Mapping[int, Interface]) -> Mapping[int, Interface]:
-    """Return the equivalent topology of Linux bridges, in which added interfaces have negative indexes. Runs ovs-vsctl
-    if the host has Open vSwitch, and returns `interfaces` if that fails.
+    """Return `interfaces` with each Open vSwitch bridge and its ports described as if it were a Linux bridge.
+
+    Added interfaces have negative indexes. Runs ovs-vsctl if the host has Open vSwitch, and returns `interfaces`
+    unchanged if that fails.
     """
     if not any(each.kind == OVS for each in interfaces.values()):
         return interfaces

@@ -88,7 +88,7 @@ class Segment(NamedTuple):
 
 
 class Purpose(Enum):
-    """Determines whether both VMs have to send a datagram."""
+    """What a datagram is for, which determines whether the secondary VM must send it too before it is released."""
 
     DATA = auto()  # both
     ANNOUNCEMENT = auto()  # an unsolicited claim of an address; the secondary VM sends more of them after a rollback
@@ -96,7 +96,7 @@ class Purpose(Enum):
 
 
 class Datagram(NamedTuple):
-    """Any other packet. The k-th payload of a flow is compared with the other VM's k-th."""
+    """A parsed packet other than TCP. The comparator matches the k-th payload of a flow with the other VM's k-th."""
 
     flow: Hashable
     payloads: tuple[bytes, ...]  # one, except in a UDP GSO frame

@@ -33,8 +33,10 @@ def _problem(code: ProblemCode, cause: str) -> Problem:
 
 
 def sharing(interfaces: Mapping[int, Interface], outgoing: int) -> Problem | None:
-    """Report the physical interfaces below the interface `outgoing` that guests send on too, and those guests' vifs.
-    Pure.
+    """Return a problem if guests send on a physical interface that the heartbeats use too; None: they do not. Pure.
+
+    `outgoing`: the index of the interface on which the heartbeats leave. The problem names the shared interfaces and
+    the guests' vifs.
     """
     used = _uplinks(interfaces, outgoing)
     shared: set[int] = set()

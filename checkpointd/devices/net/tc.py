@@ -172,7 +172,7 @@ def isolate(index: int, tap: int) -> None:
 
 
 def is_isolated(index: int, tap: int) -> bool:
-    """Return whether an interface still has both filters that isolate() has set for this tap."""
+    """Return whether an interface still has the ingress and egress filters that isolate() has set for this tap."""
     with Netlink() as netlink:
         ingress, egress = netlink.filters(index, INGRESS), netlink.filters(index, EGRESS)
     return (FIRST, "bpf", f"{_ISOLATED}:{tap}") in ingress and (FIRST, "bpf", _ISOLATED) in egress
@@ -241,7 +241,7 @@ def has_xdp(index: int) -> bool:
 
 
 def policer_bursts(index: int) -> list[int]:
-    """See Netlink.policer_bursts()."""
+    """Return the burst of each ingress policer of an interface, as the time (ns) that it lasts at its rate."""
     with Netlink() as netlink:
         return netlink.policer_bursts(index)
 

@@ -84,7 +84,7 @@ def own_addresses() -> set[str]:
 
 
 def _assigned() -> Iterator[tuple[int, int, IPv4Interface | IPv6Interface]]:
-    """Yield each address after its interface's index and its scope."""
+    """Yield the interface index, the scope and the address for each IP address of this host."""
     with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
         assigned = kernel.query(_RTM_GETADDR, NLM_F_DUMP, bytes(_ADDRESS.size), _ADDRESS.size)
     for head, attributes in assigned:
@@ -129,8 +129,9 @@ class LinkEvents:
         return self._socket.fileno()
 
     def clear(self, indexes: Container[int] | None = None) -> bool:
-        """Make the descriptor unreadable, and return whether one of these interfaces may have changed; None: anything.
-        Raises OSError.
+        """Read all pending events, and return whether an interface in `indexes` may have changed. Raises OSError.
+
+        With `indexes` None, any event counts. The descriptor is then unreadable until the next event.
         """
         changed = False
         while True:

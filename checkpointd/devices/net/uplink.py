@@ -96,10 +96,10 @@ def bridge_name(interfaces: Mapping[int, Interface], name: str) -> str:
 
 
 class UplinkCheck:
-    """Assesses the attachments of one guest against one reading of the host's network.
+    """Checks whether one guest's links to its clients work, from one reading of the host's network interfaces.
 
-    An uplink that was removed leaves no trace in the kernel. So `expected` names what has led to clients before:
-    bridges, addresses, and the default route. assess() adds to `found` what does so now.
+    An uplink that was removed leaves no trace in the kernel. So `expected` names the bridges, addresses and default
+    route that have led to clients before. assess() adds those that do so now to `found`.
     """
 
     def __init__(

@@ -151,7 +151,10 @@ class MirroredDisks:
         return longest(disk.stall() for disk in self._disks)
 
     def io_error(self) -> Problem | None:
-        """See Disks. This takes no lock, because a table swap waits for the storage."""
+        """Return the problem of a volume that has returned an I/O error; None: none has. Raises HypervisorError.
+
+        This takes no lock, because a table swap waits for the storage.
+        """
         for disk in self._disks:
             try:
                 disk.read_status()
@@ -167,7 +170,10 @@ class MirroredDisks:
         return self._client.half_full
 
     def close(self) -> None:
-        """Leave the mirrors in place. The NBD server continues to track the written regions for the next engine."""
+        """Stop polling the disks.
+
+        Their mirrors stay, so the NBD server tracks the written regions for the next engine.
+        """
         if self._stop_thread():
             self._resources.close()
 
@@ -231,7 +237,7 @@ class MirroredDisks:
             disk.drain()
 
     def _stop_thread(self) -> bool:
-        """Return False if a table swap hangs. Its thread then still uses the resources."""
+        """Stop the polling thread. Return False if it hangs in a table swap, and so still uses the resources."""
         self._stopping = True
         self._wake.set()
         if not self._lock.acquire(timeout=STOP_TIMEOUT):  # _drain() changes no table after this
@@ -291,7 +297,7 @@ class _RegionBuffer(threading.local):
 
 
 class _Disk:
-    """One disk. Performs the steps of its MirrorMachine."""
+    """One replicated disk of a guest. It swaps the disk's device-mapper table as its MirrorMachine decides."""
 
     def __init__(self, write_log: WriteLog, number: int, uuid: str, name: str, size: int, nbd: Device) -> None:
         """`number`: the disk's index in the write log. `size`: bytes, as announced to the secondary. `nbd`: its NBD
@@ -336,14 +342,16 @@ class _Disk:
         return mirror
 
     def _check_refused_reads(self) -> None:
-        """A read that fails during a reload is in no status afterwards, but the kernel has retried it on the NBD
-        device. At other times such a read proves nothing, because any program can open that device.
+        """Flag the volume as failed if the NBD server has refused a read during the table swap in progress.
+
+        The kernel retries a failed read on the NBD device, and the swap clears the error from the mirror's status. At
+        other times such a read proves nothing, because any program can open that device.
         """
         if self._refused_reads not in (None, self._write_log.refused_reads):
             self._write_log.mark_failed(self._number)
 
     def stall(self) -> Stall | None:
-        """See Disks.stall()."""
+        """Return for how long the volume has not completed any of its requests; None: it is idle or gone."""
         try:
             stat, inflight = (read_attribute(f"{self._sysfs}/{name}").decode("ascii") for name in ("stat", "inflight"))
             return self._progress.observe(stat, inflight, time.monotonic())
@@ -387,8 +395,9 @@ class _Disk:
         self._last_error = ""
 
     def _is_step_due(self) -> bool:
-        """Return whether the next copy step may follow a completed one. The guest's writes since then do not count,
-        because a busy guest keeps the ring full.
+        """Return whether the next regions may be copied: the secondary has caught up, and the resync rate allows it.
+
+        The guest's writes since the last copy step do not count, because a busy guest keeps the ring full.
         """
         write_log = self._write_log
         if self._step_end is None:
@@ -397,7 +406,7 @@ class _Disk:
         return unacked <= write_log.ring_bytes // RING_SHARE and write_log.copy_allowance >= REGION_BYTES
 
     def watch(self) -> None:
-        """See MirroredDisks.watch(). Raises OSError."""
+        """Load a mirror table, so that every write to the disk also goes to the NBD server. Raises OSError."""
         mirror = dm.mirror(self._device)
         if mirror is None:  # all regions are marked, and the engine determines which of them to copy
             self._pending = RegionBitmap(self._number)
@@ -416,7 +425,7 @@ class _Disk:
         self._load_mirror(None)
 
     def copy(self, regions: RegionSet) -> None:
-        """See MirroredDisks.copy()."""
+        """Queue regions for the kernel to copy to the NBD server. poll() starts the copy."""
         self._pending.add(regions)
         self.left = self._pending.count * REGION_BYTES
 
@@ -425,7 +434,7 @@ class _Disk:
             self.copy(RegionSet.only(self._number, region))
 
     def data_regions(self, first: int, count: int) -> bytes:
-        """See Disks.data_regions()."""
+        """Return one byte for each of `count` regions from `first` on: 0 for a known hole, and otherwise 1."""
         device, file = Path(dm.path_of(self._storage)), loop.backing_file(self._storage)
         # Only the file shows the holes of a loop device.
         with open_volume.of_device(device, file if file and not loop.offset(self._storage) else device) as volume:
@@ -449,7 +458,7 @@ class _Disk:
             dm_era.remove(self._device)
 
     def _perform(self, steps: list[MirrorStep]) -> None:
-        """Raises OSError."""
+        """Execute the MirrorMachine's steps in order, and report each completed one to it. Raises OSError."""
         for step in steps:
             match step:
                 case MirrorStep.MARK_LOST:

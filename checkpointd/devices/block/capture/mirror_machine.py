@@ -67,17 +67,19 @@ class MirrorMachine:
         self._volume_failed = False  # detected, but the table is still a mirror
 
     def watch(self, mirror: MirrorStatus | None) -> list[MirrorStep]:
-        """Return the steps after which every write is recorded. The engine has started to read the write log, and the
-        NBD server may be a new one. `mirror`: see poll().
+        """Return the steps that start mirroring the disk, so that every write is recorded in the write log.
+
+        Call this when the engine starts to read that log. The NBD server may be a new one. `mirror`: see poll().
         """
         if self.state is MirrorState.FAILED:
             return []
         return [*[MirrorStep.MARK_ALL] * (mirror is None), MirrorStep.TO_MIRROR]
 
     def poll(self, mirror: MirrorStatus | None, *, pending: bool, may_copy: bool) -> list[MirrorStep]:
-        """Return the steps for the mirror's status; `mirror` is None if the table is no mirror. `pending`: there are
-        regions to copy that were not passed to the kernel yet.
-        `may_copy`: the next of them may be copied now.
+        """Return the steps that the mirror's current status requires, such as to detach it or to copy more regions.
+
+        `mirror`: None if the table is no mirror. `pending`: there are regions to copy that were not passed to the
+        kernel yet. `may_copy`: the next of them may be copied now.
         """
         if self.state in (MirrorState.LINEAR, MirrorState.FAILED):
             return []

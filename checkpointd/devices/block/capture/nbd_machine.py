@@ -42,7 +42,7 @@ class NbdAction(Enum):
 
 @dataclass(frozen=True, slots=True)
 class NbdObservation:
-    """The result of one poll."""
+    """The state of a guest's NBD server, mirror, engine and supervisor at one poll."""
 
     server: ServerState
     _: KW_ONLY
@@ -62,7 +62,7 @@ class NbdMachine:
         self._engine_done = False
 
     def observe(self, seen: NbdObservation, now: float) -> list[NbdAction]:
-        """Return the actions for the result of a poll."""
+        """Return the supervisor's actions after a poll, such as to start the server or to detach the mirror."""
         self._engine_done = seen.engine_done
         self._stopped_since = min(self._stopped_since, now) if seen.server is ServerState.STOPPED else math.inf
         self._failed_since = min(self._failed_since, now) if seen.mirror_failed else math.inf
@@ -80,5 +80,5 @@ class NbdMachine:
         return []
 
     def start_failed(self) -> list[NbdAction]:
-        """Return the actions after START has failed. The guest must not wait for the next attempt."""
+        """Return the actions after a failed START. They detach the mirror, so that the guest's writes do not block."""
         return [NbdAction.DETACH, *[NbdAction.REMOVE, NbdAction.EXIT] * self._engine_done]

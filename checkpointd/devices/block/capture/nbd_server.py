@@ -78,14 +78,14 @@ RETRY_INTERVAL: Final = 0.01  # s between two attempts within any of these timeo
 @codec.serializable
 @dataclass(frozen=True, slots=True)
 class ServerRecord:
-    """The content of server.json."""
+    """The process and the NBD devices of a guest's NBD server, as stored in server.json."""
 
     process: HostIdentity
     devices: dict[str, tuple[int, int]]  # major and minor number of each disk's NBD device
 
 
 class NbdServer:
-    """One guest's NBD server and write log, as any process sees them. Methods raise OSError and HypervisorError."""
+    """Controls one guest's NBD server and write log, from any process. Methods raise OSError and HypervisorError."""
 
     def __init__(self, run_dir: Path, uuid: str, devices: NbdDevices | None = None) -> None:
         """`devices` replaces the kernel's in tests."""
@@ -220,8 +220,9 @@ class NbdServer:
             (self.directory / name).unlink(missing_ok=True)
 
     def abandon(self) -> bool:
-        """If a guest that has ended still has requests in flight, leave the cleanup to others and return True. The
-        kernel removes the disks' devices, and the supervisor the rest, once the storage responds. Never blocks.
+        """Defer the removal of an ended guest's devices if they still have requests in flight. Return whether they do.
+
+        Once the storage responds, the kernel removes the disks' devices, and the supervisor the rest. Never blocks.
         """
         devices = self._disk_devices()
         if not any(map(dm.is_busy, devices)):
@@ -247,7 +248,10 @@ class NbdServer:
         self._with_write_log(mark)
 
     def _with_write_log(self, action: Callable[[WriteLog], None]) -> None:
-        """No engine can be using a missing or invalid write log, so that is no error."""
+        """Open the write log, and call `action` with it.
+
+        Do nothing if it is missing or invalid: no engine uses it then.
+        """
         with (
             suppress(FileNotFoundError, NativeError, codec.CodecError),
             self.open_file(_MEMORY) as memory,

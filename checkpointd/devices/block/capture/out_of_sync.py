@@ -23,7 +23,10 @@ _CHUNK_MASKS: Final = [((1 << _CHUNK_SECTORS) - 1) << n * _CHUNK_SECTORS for n i
 
 
 class OutOfSync:
-    """A set of regions, at first empty. It takes up to 3 bytes per region and PARTIAL_MAX entries."""
+    """The regions of a guest's disks that a resync has yet to transfer. The set starts empty.
+
+    It takes up to 3 bytes per region, plus PARTIAL_MAX entries for partly transferred regions.
+    """
 
     def __init__(self, sizes: Iterable[int]) -> None:
         """`sizes`: of each disk, in bytes."""

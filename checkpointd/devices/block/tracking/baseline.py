@@ -37,7 +37,7 @@ class Baseline(NamedTuple):
 
 
 def overlap(ours: tuple[SyncPoints, ...], theirs: tuple[SyncPoints, ...]) -> bool:
-    """Return whether two baselines with these `points` share one."""
+    """Return whether two sets of sync points have at least one sync point in common."""
     return any(a.session == b.session and a.first <= b.last and b.first <= a.last for a in ours for b in theirs)
 
 
@@ -81,8 +81,10 @@ def compress(bitmap: bytes) -> bytes:
 
 
 def compress_within(bitmaps: Iterable[bytes], limit: int) -> list[bytes]:
-    """Compress bitmaps, or supersets of them if they would exceed `limit` bytes in all. In a superset, aligned groups
-    of 2, 4 or 8 regions are dirty together. The coarsest is returned even if it is too large.
+    """Compress bitmaps to at most `limit` bytes in all, and make them coarser if that is necessary.
+
+    In a coarser bitmap, an aligned group of 2, 4 or 8 regions is dirty if any of its regions is. If groups of 8 still
+    exceed the limit, that result is returned.
     """
     exact = [pack_bits(bitmap + b"\1") for bitmap in bitmaps]
     for group in (1, 2, 4, 8):
@@ -95,7 +97,7 @@ def compress_within(bitmaps: Iterable[bytes], limit: int) -> list[bytes]:
 
 @cache
 def _coarsening(group: int) -> bytes:
-    """Return the table for bytes.translate() that sets all bits of each group that has one."""
+    """Return a bytes.translate() table that sets all bits of each aligned `group` of bits in which any bit is set."""
     masks = [((1 << group) - 1) << shift for shift in range(0, 8, group)]
     return bytes(sum(mask for mask in masks if byte & mask) for byte in range(256))
 

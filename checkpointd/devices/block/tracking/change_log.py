@@ -94,28 +94,31 @@ class ChangeRecord:
         return dict(zip(self.samples, self.sample_eras or repeat(0), strict=False))
 
     def accepted_by(self, peer: str) -> ChangeRecord:
-        """Return the record once `peer` has found its copy contained in this one."""
+        """Return the record after `peer` has accepted a session. That clears `crash_peer` if it names this peer."""
         return replace(self, crash_peer="") if self.crash_peer == peer else self
 
     def all_bitmaps(self) -> tuple[PeerBitmap, ...]:
-        """Return a copy of the record's own bitmap for its `peer`, followed by `peers`."""
+        """Return the dirty bitmaps for all peers: first the current standby's, as a PeerBitmap, and then `peers`."""
         points = tuple(each for each in self.points if self.peer in (peer_of(each.session), FORMER_OWNER))
         own = PeerBitmap(self.peer, points, bitmaps.compress(_with(self.dirty, self.unverified)), self.since, self.era)
         return peer_bitmaps.newest((own, *self.peers))
 
     def bitmaps_except(self, peer: str) -> tuple[PeerBitmap, ...]:
-        """Return the bitmaps for all other peers."""
+        """Return the dirty bitmaps that are kept for all peers other than `peer`."""
         return tuple(each for each in (self.peers if peer == self.peer else self.all_bitmaps()) if each.peer != peer)
 
 
 class Changes(NamedTuple):
-    """A record with the content of its era map. The methods raise ValueError if a bitmap is damaged."""
+    """A volume's change record and the content of its era map. The methods raise ValueError for a damaged bitmap."""
 
     record: ChangeRecord
     eras: Sequence[int] | None  # None: it has no map
 
     def baseline(self, bitmap: PeerBitmap | None = None) -> Baseline:
-        """Return the baseline of one of the record's `peers`, or else its own."""
+        """Return the baseline of `bitmap`, which is one of the record's `peers`, or by default of the record itself.
+
+        The regions that the era map shows as written since then are dirty in it.
+        """
         record, eras = self
         if bitmap:
             return bitmap.baseline(None if eras is None else era_map.written_since(eras, bitmap.era))
@@ -126,20 +129,23 @@ class Changes(NamedTuple):
         return self.record.dirty if self.eras is None else _merged(self.record, self.eras)
 
     def baseline_for(self, theirs: Baseline) -> Baseline | None:
-        """Return the baseline with the most clean regions among those that share a sync point with a peer's."""
+        """Return the best baseline for a resync with a peer whose baseline is `theirs`.
+
+        That is the baseline with the most clean regions among those that share a sync point with it. None: none does.
+        """
         shared = [self.baseline(each) for each in self.record.peers if bitmaps.overlap(each.points, theirs.points)]
         if bitmaps.overlap(self.record.points, theirs.points):
             shared.append(self.baseline())
         return max(shared, key=lambda each: each.dirty.count(0), default=None)
 
     def detached(self, peers: Iterable[PeerBitmap]) -> tuple[PeerBitmap, ...]:
-        """Return bitmaps of the record with the map merged into them, for use with another map."""
+        """Return the bitmaps `peers` with the era map's writes merged into each, so that they no longer need it."""
         if (eras := self.eras) is None:
             return tuple(replace(each, era=1) for each in peers)
         return tuple(replace(each.including(era_map.written_since(eras, each.era)), era=1) for each in peers)
 
     def without_map(self) -> ChangeRecord:
-        """Return the record with the map merged into all of its bitmaps."""
+        """Return the record with the writes in the era map merged into all of its bitmaps, and without an era map."""
         record = replace(self.record, dirty=self.written(), peers=self.detached(self.record.peers))
         return replace(record, sample_eras=(), era=1, map_name="", map_id="")
 
@@ -184,8 +190,12 @@ class ChangeLog:
         return write_evidence.NO_EVIDENCE
 
     def is_modified(self, volume: Path) -> bool:
-        """Return whether the log is closed, and the volume has changed since. A log from a backup counts too, because
-        the journal beside it is then outdated. Raises no OSError.
+        """Return whether the volume has changed since its change log was closed.
+
+        False if the log is open or unreadable.
+
+        A log that was restored from a backup is used too, because the journal beside it is then outdated. Raises no
+        OSError.
         """
         with suppress(OSError, ValueError):
             if (record := self.load(allow_copy=True)) and record.closed:
@@ -195,8 +205,10 @@ class ChangeLog:
     def report(
         self, volume: Path, extents: Sequence[tuple[int, int]], read: Callable[[], Sequence[int]] | None = None
     ) -> ContentReport:
-        """Read extents (offset and length, in bytes) of a volume for another host. `read`: see changes().
-        Without a valid log, no region counts as written. Raises no OSError.
+        """Return the checksum of each extent, and whether it was written, for another host's containment check.
+
+        `extents`: offset and length, in bytes. `read`: see changes(). Without a valid log, no region counts as written.
+        Raises no OSError.
         """
         found = {}
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
@@ -221,8 +233,10 @@ class ChangeLog:
         return ContentReport(tuple(readings), since, tuple(clean), tuple(epochs.items()), crash_peer)
 
     def stored_changes(self, volume: Path) -> Changes | None:
-        """Return the log of a volume without a running guest; None: start() and reopen() would drop its sync points.
-        Changes nothing, and takes no lock. Raises ValueError.
+        """Return the sync points and dirty regions of a volume whose guest is not running.
+
+        None: the log is missing or in use, or the volume has changed, so that start() and reopen() would drop the sync
+        points. Changes nothing, and takes no lock. Raises ValueError.
         """
         record = self.load()
         if record and not self._is_open(record) and self._is_unchanged(record, volume, self._inspect(record, volume)):
@@ -289,8 +303,9 @@ class ChangeLog:
         self._update(era_file, closed)
 
     def stop_tracking(self, volume: Path | None = None) -> None:
-        """Mark all regions as dirty, because the guest is about to write without an era map. If that cannot be stored,
-        remove the log. `volume`: that of a start() that has failed.
+        """Mark all regions as dirty, because the guest is about to write without an era map.
+
+        If that cannot be stored, remove the log. Pass `volume` after a failed start(), which may have left no record.
         """
         try:
             with self._locked():
@@ -314,8 +329,9 @@ class ChangeLog:
         raise ValueError("another program has written to the era map")
 
     def follow(self, era_file: Path, session: str, theirs: Baseline | None) -> None:
-        """Make the secondary of a new session the standby, and keep a bitmap for the previous one. `theirs`: the
-        baseline that it has reported.
+        """Record that the secondary of `session` is now the standby, and keep a dirty bitmap for the previous standby.
+
+        `theirs`: the baseline that the new standby has reported.
         """
         peer = peer_of(session)
 
@@ -332,10 +348,10 @@ class ChangeLog:
         self._update(era_file, lambda record: _extended(record, points))
 
     def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: DatedSamples) -> None:
-        """Replace the standby's sync points, and clear all its regions that were not written in `era` or later.
+        """Make `points` the standby's sync points, and mark all regions clean that were not written in `era` or later.
 
-        Each earlier write must be on the volume's stable storage, and in the first of these epochs. `size`: of the
-        disk, in bytes. `samples`: from take_samples() during `era`.
+        Each write before `era` must be on the volume's stable storage, and be included in the first epoch of `points`.
+        `size`: of the disk, in bytes. `samples`: from take_samples() during `era`.
         """
 
         def advanced(record: ChangeRecord) -> ChangeRecord:
@@ -347,8 +363,10 @@ class ChangeLog:
         self._update(era_file, advanced)
 
     def narrow(self, era_file: Path, session: str, epoch: int, era: int, dirty: bytes, samples: DatedSamples) -> None:
-        """Like advance(), to an epoch that is already among the sync points; otherwise this does nothing. `dirty`: the
-        bitmap of the regions that were written after that epoch and before `era`.
+        """Drop the sync points before `epoch` of `session`, and mark the regions clean that were not written since.
+
+        Does nothing unless that epoch is already a sync point. `dirty`: the bitmap of the regions that were written
+        after that epoch and before `era`. `samples`: as for advance().
         """
 
         def narrowed(record: ChangeRecord) -> ChangeRecord:
@@ -361,7 +379,10 @@ class ChangeLog:
         self._update(era_file, narrowed)
 
     def take_samples(self, volume: Path, written: Mapping[int, int]) -> DatedSamples:
-        """Flush the volume, and return the record's samples, renewed with the blocks from RecentWrites.take()."""
+        """Flush the volume, and return dated samples of the `written` blocks, plus the stored samples that still match.
+
+        `written`: from RecentWrites.take(). Without a valid log, the result is empty.
+        """
         with self._ignoring_damage():
             if record := self.load():
                 write_evidence.flush(volume)
@@ -405,8 +426,10 @@ class ChangeLog:
         self._store(replace(verified, closed=True, stop_samples=record.stop_samples if record.closed else proof))
 
     def add_point(self, era_file: Path | None, point: SyncPoints, era: int, size: int, theirs: Baseline | None) -> None:
-        """Start a bitmap for the content at the start of `era`, which must be on stable storage. For `era_file` see
-        changes(), and for the rest SyncSource.start(). Raises ValueError as changes() does.
+        """Record the volume's content at the start of `era` as the sync point `point`, with a new bitmap for its peer.
+
+        That content must be on stable storage. `size`: of the disk, in bytes. For `era_file` see changes(), and for
+        `theirs` SyncSource.start(). Raises ValueError as changes() does.
         """
         peer = peer_of(point.session)
 
@@ -426,8 +449,9 @@ class ChangeLog:
     # ------------------------------------------------------------ while this host is the secondary
 
     def reopen(self, volume: Path) -> Baseline | None:
-        """Return the baseline of a volume that the secondary is about to overwrite; None: there is none. Call
-        mark() before each write.
+        """Prepare the log of a volume that the secondary is about to overwrite, and return the volume's baseline.
+
+        Call mark() before each write. If there is no valid baseline, remove the log and return None.
         """
         with self._locked():
             record = self._verified(volume)
@@ -439,11 +463,14 @@ class ChangeLog:
             return baseline
 
     def mark(self, dirty: bytes) -> None:
-        """Replace the bitmap that reopen() returned by a superset."""
+        """Store `dirty` as the volume's dirty bitmap. It must include all dirty regions that reopen() has returned."""
         self._update(None, lambda record: replace(record, dirty=dirty))
 
     def drop_points(self) -> None:
-        """Void the baseline and the stamp before writes without mark(). If that cannot be stored, remove the log."""
+        """Drop the sync points and invalidate the stamp, because the volume is about to be written without mark().
+
+        If that cannot be stored, remove the log.
+        """
         try:
             self._update(None, lambda record: replace(record, points=(), closed=False))
         except OSError:
@@ -470,8 +497,10 @@ class ChangeLog:
         *,
         closed: bool,
     ) -> None:
-        """Start the log of a replica from what its journal has. `baseline`: with one sync point. `peers`: the bitmaps
-        that it has inherited. `closed`: the secondary will not write to the volume again.
+        """Replace the log of a replica's volume by a new one, with the `baseline` and `samples` from its journal.
+
+        `baseline` has one sync point. `peers`: the bitmaps for other hosts that the replica has inherited from the
+        primary. `closed`: the secondary will not write to the volume again.
         """
         points, dirty = baseline
         with self._locked():
@@ -521,7 +550,10 @@ class ChangeLog:
         return record
 
     def dirty_regions(self, record: ChangeRecord) -> bytes:
-        """Return Changes.written() for a record whose era map is not in use. Raises ValueError."""
+        """Return the bitmap of the regions that are dirty in a record or in its era map, which must not be in use.
+
+        Raises ValueError.
+        """
         return self._with_map(record).written()
 
     def era_file(self, record: ChangeRecord) -> Path | None:
@@ -533,8 +565,10 @@ class ChangeLog:
         return Changes(record, era_map.read(path, record.map_format) if path else None)
 
     def _recovered(self, record: ChangeRecord, volume: Path) -> Changes:
-        """Return the log of a volume that is not in use. After a crash, no baseline has a clean region that the samples
-        do not prove. Raises ValueError.
+        """Return the record and era map of a volume that is not in use, allowing for a rollback after a crash.
+
+        After a crash, a region stays clean only if matching samples prove that the volume has its last write. If no
+        sample of the run matches, all sync points are dropped. Raises ValueError.
         """
         changes = self._with_map(record)
         if changes.eras is None or not _has_crashed(record, volume):
@@ -604,7 +638,10 @@ class ChangeLog:
         return same and not (self.written_since(record, volume) or self._map_overwritten(record))
 
     def _update(self, era_file: Path | None, change: Callable[[ChangeRecord], ChangeRecord]) -> None:
-        """Change the record if it belongs to this era map, and not to a later run."""
+        """Apply `change` to the stored record.
+
+        Do nothing if that is invalid, or names another era map than `era_file`.
+        """
         with self._locked(), self._ignoring_damage():
             record = self.load()
             if record is not None and record.map_name == (era_file.name if era_file else ""):
@@ -670,7 +707,10 @@ def _new(volume: Path) -> ChangeRecord:
 
 
 def _has_crashed(record: ChangeRecord, volume: Path) -> bool:
-    """Return whether a run that has ended was not stopped, and the kernel cannot show a later write to its volume."""
+    """Return whether the guest's last run has ended without a clean stop, so that the volume may have been rolled back.
+
+    That excludes a run with a flat era map in this boot, because the kernel would show any later write to its volume.
+    """
     is_accounted = record.map_format is EraMapFormat.FLAT and record.stamp.boot == write_evidence.stamp(volume).boot
     return record.map_name != "" and not record.closed and not is_accounted
 
@@ -681,7 +721,7 @@ def _cleared(record: ChangeRecord, dirty: bytes, since: SyncPoints, era: int, sa
 
 
 def _with(bitmap: bytes, more: bytes) -> bytes:
-    """Return `bitmap` with the regions of another one of any length."""
+    """Return the union of `bitmap` and `more`, with the length of `bitmap`."""
     return bitmaps.union(bitmap, more[: len(bitmap)]) if more else bitmap
 
 
@@ -692,14 +732,15 @@ def _extended(record: ChangeRecord, points: SyncPoints) -> ChangeRecord:
 
 
 def _clean(size: int) -> bytes:
-    """Return the empty bitmap of a disk. A short last region is left out, and so is dirty: it changes if the disk
-    grows.
+    """Return a bitmap in which all regions of a disk of `size` bytes are clean.
+
+    A short last region is omitted, and so counts as dirty, because it changes if the disk grows.
     """
     return bytes(size // REGION_BYTES)
 
 
 def _merged(record: ChangeRecord, eras: Sequence[int]) -> bytes:
-    """Return the bitmap of a record together with its era map."""
+    """Return the bitmap of the regions that are dirty in a record, or were written in the record's era or later."""
     written = era_map.written_since(eras, record.era)
     return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
 

@@ -141,7 +141,7 @@ def grow(device: str, size: int) -> dm.Device | None:
 
 
 def release(device: str) -> None:
-    """Remove the era device below a guest's device as soon as that stops using it. Raises OSError."""
+    """Remove the era device below a guest's device, once the guest's device no longer uses it. Raises OSError."""
     _remove_if_present(name_of(device), deferred=True)
 
 
@@ -198,7 +198,7 @@ def _usage(name: str) -> era_map.Usage:
 
 @contextmanager
 def _exclusive(era_file: Path) -> Iterator[None]:
-    """Keep other processes from an era device. A message to a suspended one would never return."""
+    """Lock an era device against other processes, because a message to a suspended device would never return."""
     with era_file.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield

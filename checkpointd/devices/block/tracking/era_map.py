@@ -44,7 +44,7 @@ _UNWRITTEN: Final = bytes(4 * _GROUP)
 
 
 class Usage(NamedTuple):
-    """The space in a DM_ERA map without a snapshot."""
+    """How many blocks of a dm-era metadata file are in use, while it has no metadata snapshot."""
 
     regions: int
     used: int  # blocks
@@ -57,12 +57,12 @@ class Usage(NamedTuple):
 
     @property
     def fits_snapshot(self) -> bool:
-        """Whether both a snapshot and the open transaction can keep an old copy of each block."""
+        """Whether there is space for a metadata snapshot. It and the open transaction may each copy every block."""
         return self.total - self.used >= 2 * self._normal
 
     @property
     def _normal(self) -> int:
-        """The blocks of the era array and two write sets, with a margin for headers, B-trees and the space map."""
+        """The number of blocks in normal use: the era array, two write sets, and a margin for dm-era's structures."""
         return (4 * self.regions + 2 * self.regions // 8) * 102 // 100 // _BLOCK + 32
 
 
@@ -107,7 +107,7 @@ def latest(eras: Sequence[int], count: int) -> list[int]:
 
 
 def _written_groups(eras: Sequence[int]) -> Iterator[tuple[int, array[int]]]:
-    """Yield the first region and the eras of each group that has a write."""
+    """Split `eras` into groups of _GROUP regions. Yield the first region and the eras of each group with a write."""
     for first in range(0, len(eras), _GROUP):
         group = array("I", eras[first : first + _GROUP])
         if not _UNWRITTEN.startswith(group.tobytes()):
@@ -135,7 +135,7 @@ def _read_dm_era(file: BinaryIO, superblock: int) -> array[int]:
 
 
 def _raised(eras: array[int], bitmap: bytes, era: int) -> array[int]:
-    """Return `eras` with at least `era` for the regions in a bitmap."""
+    """Return a copy of `eras` in which each region that is set in `bitmap` has at least the era `era`."""
     words = bytearray(4 * len(eras))
     words[::4] = without(bitmap, written_since(eras, era))
     ones = int.from_bytes(words, "little")

@@ -1,7 +1,7 @@
 """The dirty bitmaps that a volume keeps for hosts other than its standby, as DRBD 9 has one for each peer. Pure.
 
-Each is a baseline (baseline.py), and holds whichever host it is kept for. The name of that peer only decides when the
-bitmap is dropped. So a wrong name can lengthen a resync, but cannot corrupt a volume.
+Each is a baseline (baseline.py), which is valid for any host that has one of its sync points. The peer's name only
+decides when the bitmap is dropped. So a wrong name can lengthen a resync, but cannot corrupt a volume.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from checkpointd.util import codec
 
 PEERS_MAX: Final = 8  # bitmaps of one volume; a peer has one, and a second one during a sync
 SESSIONS_MAX: Final = 8  # ranges of sync points of one bitmap; a session that stays up for one era replaces them all
-FORMER_OWNER: Final = "0" * 16  # in place of the name of that peer's journal, which only its next session shows
+FORMER_OWNER: Final = "0" * 16  # the peer name of a former owner, until its next session shows the real one
 PACKED_MAX: Final = 1 << 20  # bytes; fits a bulk frame, and holds any bitmap of a disk of 7 TiB
-MARKER: Final = b"\0"  # the BITMAPS payload from which on the secondary tracks its writes
+MARKER: Final = b"\0"  # the BITMAPS payload that makes the secondary start tracking its writes
 
 _HEAD: Final = struct.Struct("<HH8s16s")  # disk, number of ranges, peer, since
 _POINTS: Final = struct.Struct("<16sQQ")
@@ -44,7 +44,7 @@ class PeerBitmap:
     era: int = 1  # in a change log: the first era of its map that also counts as dirty
 
     def baseline(self, written: bytes | None = None) -> Baseline:
-        """Return the baseline after writes to the regions of this bitmap. Raises ValueError."""
+        """Return this bitmap as a Baseline, in which the regions of `written` are dirty too. Raises ValueError."""
         dirty = decompress(self.compressed)
         return Baseline(self.points, dirty if written is None else union(resized(dirty, len(written)), written))
 
@@ -53,8 +53,10 @@ class PeerBitmap:
         return replace(self, compressed=compress(self.baseline(written).dirty))
 
     def extended_to(self, point: SyncPoints) -> PeerBitmap:
-        """Return a copy that also has the sync points up to a later one of the same session. That holds if the bitmap
-        has every write since its own sync point, and the volume has every write before `point`.
+        """Return a copy whose range of sync points in the session of `point` is extended up to `point`.
+
+        The result is valid if the bitmap has every write since its own sync point, and the volume has every write
+        before `point`.
         """
         points = (
             each._replace(last=max(each.last, point.last)) if each.session == point.session else each
@@ -64,7 +66,7 @@ class PeerBitmap:
 
 
 def peer_of(session: str) -> str:
-    """Return the name of a session's secondary or learner. Both this and its journal's name begin with it."""
+    """Return the name of a session's secondary or learner: the prefix that the session ID shares with its journal's."""
     return session[: len(FORMER_OWNER)]
 
 
@@ -84,7 +86,10 @@ def newest(bitmaps: Iterable[PeerBitmap]) -> tuple[PeerBitmap, ...]:
 
 
 def pack(disk: int, bitmap: PeerBitmap) -> bytes | None:
-    """Return the BITMAPS payload for a bitmap that includes its era map. None: it would exceed PACKED_MAX."""
+    """Encode a disk's bitmap as the payload of a BITMAPS frame; None: it would exceed PACKED_MAX.
+
+    The writes in the era map must already be merged into the bitmap.
+    """
     head = _HEAD.pack(disk, len(bitmap.points), bytes.fromhex(bitmap.peer), bytes.fromhex(bitmap.since))
     points = (_POINTS.pack(bytes.fromhex(session), first, last) for session, first, last in bitmap.points)
     payload = b"".join((head, *points, bitmap.compressed))
@@ -92,12 +97,12 @@ def pack(disk: int, bitmap: PeerBitmap) -> bytes | None:
 
 
 def pack_point(disk: int, point: SyncPoints) -> bytes:
-    """Return the BITMAPS payload for PeerBitmap.extended_to(). It has no bitmap."""
+    """Encode a BITMAPS payload that has only a sync point, which the receiver passes to PeerBitmap.extended_to()."""
     return _HEAD.pack(disk, 1, b"", b"") + _POINTS.pack(bytes.fromhex(point.session), point.first, point.last)
 
 
 def unpack(payload: bytes) -> tuple[int, PeerBitmap]:
-    """Reverse pack() or pack_point(), without decompressing anything. Raises ValueError."""
+    """Decode a BITMAPS payload into the disk's index and its bitmap, which stays compressed. Raises ValueError."""
     if len(payload) < _HEAD.size:
         raise ValueError("is too short")
     disk, count, peer, since = _HEAD.unpack_from(payload)

@@ -44,8 +44,9 @@ class RecentWrites:
             self._blocks = dict(islice(self._blocks.items(), CANDIDATES_MAX // 2, None))
 
     def take(self) -> dict[int, int]:
-        """Return the era of up to NEW_MAX blocks by offset, and start again. Those with the fewest writes are the
-        likeliest to keep their content.
+        """Return up to NEW_MAX written blocks to sample, as a map from offset to era, and clear the recorded writes.
+
+        The blocks with the fewest writes are chosen, because they are the likeliest to keep their content.
         """
         blocks, self._blocks = self._blocks, {}
         newest_first = [*blocks.items()][::-1]
@@ -60,11 +61,15 @@ def renewed(volume: Path, old: DatedSamples, written: Mapping[int, int]) -> Date
 
 
 def matching(volume: Path, samples: DatedSamples) -> DatedSamples:
-    """Return the samples that a volume has. Raises OSError."""
+    """Read the sampled blocks of a volume, and return the samples whose checksums still match. Raises OSError."""
     found = write_evidence.sample(volume, (each[:2] for each in samples))
     return {each: samples[each] for each in found if each in samples}
 
 
 def first_unverified_era(eras: Collection[int]) -> int:
-    """Return the first era whose writes may be missing from a volume with samples of these eras; 0: any may be."""
+    """Return the first era whose writes may be missing from a volume; 0: those of any era may be.
+
+    `eras`: of the samples that match the volume. One match is weak evidence, so the result is the oldest of the newest
+    MATCHES eras.
+    """
     return min(sorted(filter(None, eras))[-MATCHES:], default=0)

@@ -42,8 +42,9 @@ class StorageProbe:
         self._stamp: write_evidence.Stamp | None = None  # at the last test
 
     def test(self) -> Problem | None:
-        """Return why the guest's I/O would fail. Blocks while the storage does. Raises OSError if the test cannot
-        run.
+        """Probe the volume, and return why the guest's I/O to it would fail; None: it works.
+
+        Blocks while the storage does. Raises OSError if the test cannot run.
         """
         try:
             status = self._source.stat()

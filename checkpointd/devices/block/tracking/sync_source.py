@@ -16,8 +16,10 @@ from checkpointd.devices.block.tracking.tracker import Tracker
 
 
 class SyncSource:
-    """One volume of a guest's owner. All methods block as long as the storage does. They raise OSError and
-    HypervisorError, and ValueError if the change log is invalid or the guest has booted since this object was created.
+    """Creates sync points of one volume on the guest's owner, and finds the regions that a peer needs.
+
+    All methods block as long as the storage does. They raise OSError and HypervisorError, and ValueError if the change
+    log is invalid or the guest has booted since this object was created.
     """
 
     def __init__(self, log: ChangeLog, volume: Path, size: int, tracker: Tracker | None) -> None:
@@ -30,7 +32,7 @@ class SyncSource:
 
     @classmethod
     def stopped(cls, log: ChangeLog, volume: Path, size: int) -> SyncSource:
-        """No domain may have the volume. `size`: of the disk, in bytes."""
+        """Close the change log of a volume that no domain is using, and return its source. `size` is in bytes."""
         log.close(volume)
         return cls(log, volume, size, None)
 
@@ -44,8 +46,9 @@ class SyncSource:
         self._log.add_point(self._run[0], point, era, self._size, theirs)
 
     def differing(self, theirs: Baseline | None) -> bytes | None:
-        """Return the bitmap of the regions in which the peer can differ from the last start(); None: anywhere. Reads
-        the whole era map.
+        """Return the bitmap of the regions in which a peer with the baseline `theirs` can differ from this volume.
+
+        None: they share no sync point, so any region can differ. Call this after start(). Reads the whole era map.
         """
         changes = self._log.changes(*self._run)
         return difference(theirs and changes.baseline_for(theirs), theirs, region_count(self._size))
@@ -63,8 +66,9 @@ class SyncSource:
         return bytes(region_count(self._size))
 
     def inheritance(self, session: str) -> tuple[PeerBitmap, ...]:
-        """Return the bitmaps for all other peers than that of `session`. They also hold for its exact copy of a stopped
-        guest's volume.
+        """Return the dirty bitmaps that this volume keeps for other hosts, for the peer of `session` to inherit.
+
+        They are also valid for that peer's volume, once it is an exact copy of a stopped guest's.
         """
         changes = self._log.changes(*self._run)
         return changes.detached(changes.record.bitmaps_except(peer_of(session)))

@@ -33,7 +33,7 @@ class ExtentSample(NamedTuple):
 
 
 class RecentWrite(NamedTuple):
-    """An extent of a replica that its guest has changed."""
+    """An extent of a replica that the guest has recently changed, with its checksums before and after the change."""
 
     offset: int  # bytes
     length: int  # bytes
@@ -73,7 +73,7 @@ Extents: TypeAlias = Mapping[str, tuple[tuple[int, int], ...]]  # offsets and le
 
 
 class Reading(NamedTuple):
-    """What one host has at an extent that another host has sampled."""
+    """One host's checksum of an extent that another has sampled, and whether the guest has written there since."""
 
     offset: int  # bytes
     length: int  # bytes
@@ -82,7 +82,7 @@ class Reading(NamedTuple):
 
 
 class ContentReport(NamedTuple):
-    """The readings of one disk."""
+    """One host's checksums of the extents of a disk that another host has requested for its containment check."""
 
     readings: tuple[Reading, ...]
     since: str = ""  # see ChangeRecord.since
@@ -102,7 +102,7 @@ class Stamp(NamedTuple):
 
 
 class ContentId(NamedTuple):
-    """Names the data of a volume without reading all of it."""
+    """Identifies a volume's content by its stamp and a checksum of samples, so that a later change can be detected."""
 
     stamp: Stamp
     crc: int  # of its size and of samples, because the stamp of a block device does not outlast a reboot
@@ -179,14 +179,14 @@ def only_metadata_changed(volume: Path, then: Stamp) -> bool:
 
 
 def content_id(volume: Path) -> ContentId:
-    """Return the name of what a volume contains now. Raises OSError."""
+    """Flush a volume, and return the ContentId of its present content. Raises OSError."""
     with suppress(OSError):  # a failing volume can still be discarded
         flush(volume)  # the stamp would count cached writes later
     return ContentId(stamp(volume), _content_crc(volume))
 
 
 def has_content(volume: Path, then: ContentId) -> bool:
-    """Return whether a volume shows no write since content_id(). Raises OSError."""
+    """Return whether a volume shows no write since content_id() has returned `then`. Raises OSError."""
     now = content_id(volume)
     if volume.is_block_device():
         unwritten = now.stamp == then.stamp or now.stamp.counter == 0  # 0: it was activated again
