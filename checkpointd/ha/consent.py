@@ -18,7 +18,10 @@ from checkpointd.util.errors import VolumeError
 
 
 def to_destroy(path: Path, identity: str, disk: str) -> VolumeRecord:
-    """Return the consent to destroy what a volume contains now. It is void if the volume is missing or unreadable."""
+    """Return a VolumeRecord with an operator's consent to destroy the present content of a volume.
+
+    The consent is invalid if the volume is missing or unreadable.
+    """
     content = None
     with suppress(OSError):
         content = write_evidence.content_id(path)
@@ -37,7 +40,7 @@ def to_boot(probe: VolumeProbe, replaces: str) -> AcceptedVolume:
 
 
 def is_valid(entry: VolumeRecord | None) -> bool:
-    """Return whether `entry` is a consent, and its path still has the volume and the data that it names."""
+    """Return whether `entry` permits the destruction of a volume that has been neither replaced nor written since."""
     if entry is None or entry.content is not VolumeContent.DISCARDED or entry.expendable is None:
         return False
     path = Path(entry.path)

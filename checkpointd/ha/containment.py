@@ -75,7 +75,7 @@ class Reason(Enum):
 
 
 class Comparison(NamedTuple):
-    """The result of compare()."""
+    """Whether another host's copy of a guest contains this host's copy, and if not, why."""
 
     reason: Reason | None = None  # None: contained
     path: str = ""  # of the volume that `reason` applies to
@@ -98,7 +98,7 @@ class VolumeProbe:
 
 @dataclass(frozen=True, slots=True)
 class SourceCopy:
-    """What a source reports outside a session."""
+    """Another host's description of its copy of a guest, for a containment check outside a session."""
 
     lineage: Lineage
     content: Mapping[str, ContentReport]  # of each disk whose volume is intact there
@@ -133,8 +133,10 @@ def prove(
 
 
 def prove_for_removal(record: Ownership, volumes: Sequence[VolumeProbe], source: SourceCopy) -> LossProof | Comparison:
-    """Like prove(). No session shows that the source still has each disk, so its report must. That includes a blank
-    replica, whose writes may all be in the journal or the overlay log.
+    """Return the proof that `volumes` may be deleted because `source` contains them, or else why they may not.
+
+    Unlike in prove(), no session shows that the source still has each disk, so its report must list them all. That
+    includes a disk whose replica is blank, because its writes may all be in the journal or the overlay log.
     """
     tracked = {each.path for each in record.volumes if each.content in TRACKED}
     volumes = [replace(each, blank=False) if each.path in tracked else each for each in volumes]
@@ -150,13 +152,16 @@ def temporary_name(uuid: str, disk: str) -> str:
 
 
 def prove_temporary(uuid: str, volume: VolumeProbe) -> LossProof:
-    """Return the proof for a volume that has its temporary_name(). For any other, the proof covers nothing."""
+    """Return the proof that a volume may be destroyed because it still has its temporary_name(), and so was never used.
+
+    For a volume with any other name, the proof covers nothing.
+    """
     is_temporary = volume.path.endswith(f"/{temporary_name(uuid, volume.disk)}")
     return LossProof({volume.path: volume.identity} if is_temporary else {})
 
 
 def extents_of(volumes: Sequence[VolumeProbe]) -> Extents:
-    """Return what the source has to read for compare()."""
+    """Return the extents of each disk whose checksums the other host has to report for compare()."""
     return {volume.disk: volume.evidence.extents for volume in volumes if volume.evidence.extents}
 
 
@@ -191,7 +196,10 @@ def _compare_volume(
 
 
 def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, final: bool) -> Iterator[Reason]:
-    """`final`: this copy has the guest's shutdown, and the guest has not booted since, so no later write exists."""
+    """Compare a volume's samples with the source's checksums, and yield each reason why the source may lack its writes.
+
+    `final`: this copy has the guest's shutdown, and the guest has not booted since, so no later write exists.
+    """
     readings = {(each.offset, each.length): each for each in report.readings} if report else {}
     if not evidence.extents:
         return
@@ -215,8 +223,10 @@ def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, 
 
 
 def _is_unwritten(reading: Reading, report: ContentReport, evidence: VolumeEvidence) -> bool:
-    """Return whether a region is clean in a bitmap of the source that reaches back to this copy. One does not if a sync
-    with a third host has cleared it, or if this copy was rolled back to before its sync point.
+    """Return whether the source's bitmaps prove that the guest has not written to a region since this copy's sync.
+
+    A bitmap is no proof if a sync with a third host has cleared it, or if this copy was rolled back to before the
+    bitmap's sync point.
     """
     point, first = evidence.point, dict(report.first_epochs)
 
@@ -242,7 +252,10 @@ def ancestry(ours: tuple[str, ...], theirs: tuple[str, ...]) -> Reason | None:
 
 
 def is_ahead(position: EpochId | None, boots: Iterable[EpochId]) -> bool:
-    """Return whether a copy at `position` has confirmed writes that one of these boots_from_disks() has lacked."""
+    """Return whether a copy at `position` has confirmed writes that a standby lacked when it booted from its disks.
+
+    `boots`: the epochs at which standbys have done so, from boots_from_disks().
+    """
     return position is not None and any(each.term == position.term and each < position for each in boots)
 
 

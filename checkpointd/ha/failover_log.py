@@ -31,8 +31,8 @@ class FailoverLog:
 
     FENCING is on stable storage before the old guest is fenced. If it cannot be written, nothing is fenced. Each later
     phase is written after it is reached and before the next step. If that write fails, the failover continues: a record
-    that is one phase behind only makes the next process more cautious. FINISHED is the exception for a guest that
-    can be relinquished for as long as that phase is not stored.
+    that is one phase behind only makes the next process more cautious. The exception is FINISHED, in a cluster or after
+    a handover. Until that phase is stored, the guest can be given back to its former owner, so it must not run here.
     """
 
     def __init__(self, records: OwnershipStore) -> None:
@@ -84,7 +84,7 @@ class FailoverLog:
         self.advance(uuid, FailoverPhase.FINISHED)
 
     def revert(self, uuid: str) -> None:
-        """Undo seal() and finish() for a domain that has never run. An error is logged, not raised."""
+        """Set the phase back to RESTORING, because the new domain has never run. An error is logged, not raised."""
         self.advance(uuid, FailoverPhase.RESTORING, domid=None)
 
     def clear(self, uuid: str) -> None:
@@ -104,7 +104,7 @@ class FailoverLog:
 
 
 def _may_relinquish(record: Ownership) -> bool:
-    """Return whether another host may continue the guest, on the evidence that its failover is not FINISHED."""
+    """Return whether the former owner may get the guest back for as long as the failover is not stored as FINISHED."""
     return record.arbiter is ArbiterKind.CLUSTER or (record.failover is not None and record.failover.handover)
 
 
@@ -114,7 +114,7 @@ def fence_summary(failover: FailoverRecord) -> str:
 
 
 def interrupted(failover: FailoverRecord) -> Problem:
-    """Describe a failover that is_ahead_of() the stored term, which this secondary cannot finish."""
+    """Return the problem of a failover whose secondary died before it stored the new term. It cannot be finished."""
     cause = (
         f"The secondary died while fencing the old guest at {failover.address}, which may or may not be stopped."
         if failover.phase is FailoverPhase.FENCING
@@ -131,7 +131,7 @@ def interrupted(failover: FailoverRecord) -> Problem:
 
 
 def booted_meanwhile(name: str) -> Problem:
-    """Describe a failover whose replica has become older than the volumes."""
+    """Return the problem of a failover whose replica is outdated, because the guest was booted from its disks."""
     return Problem(
         "failover-epoch-lost",
         f"{name} was booted from its disks during the failover, so its replica is outdated and was dropped.",

@@ -29,7 +29,10 @@ class StoredHandover:
     fault: Fault | None = None  # the cause of a yield
 
     def applies_to(self, record: Ownership) -> bool:
-        """Return whether the promise still holds. Any term in which the guest continues here begins a generation."""
+        """Return whether the handover still binds this host: `record` has the same domain and generations.
+
+        Any term in which the guest continues here begins a new generation, and so ends the handover.
+        """
         return (self.domain, self.generations) == (record.domain, record.generations)
 
 
@@ -40,7 +43,7 @@ class HandoverFile:
         self._path = run_dir / "handovers" / (records.namespace or "") / records.path(uuid).name
 
     def load(self) -> StoredHandover | None:
-        """Return the handover, even if it is resolved."""
+        """Return the stored handover, even if it no longer applies; None: there is none."""
         try:
             return codec.loads(StoredHandover, self._path.read_bytes())
         except FileNotFoundError:

@@ -52,22 +52,26 @@ _NO_GENERATION: Final = "unknown"  # of a removed disk of which no volume is kno
 
 
 def origin_of(generations: tuple[str, ...]) -> str | None:
-    """Return the last generation that an override has begun, or else the first one. A record never drops it.
+    """Return the *origin* of a list of generations: the last one that an override has begun, or else the first one.
 
-    Only an override lets two copies diverge. So of two copies with the same origin, one descends from the other.
+    A record never drops its origin. Only an override lets two copies diverge. So of two copies with the same origin,
+    one descends from the other.
     """
     overrides = (each for each in reversed(generations) if each.startswith(_OVERRIDE))
     return next(overrides, generations[0] if generations else None)
 
 
 def boots_from_disks(generations: tuple[str, ...]) -> tuple[EpochId, ...]:
-    """Return the epoch that a standby's disks had reached, for each generation that it has begun without the memory."""
+    """Return one epoch for each generation that a standby has begun by booting from its disks, without the memory.
+
+    It is the epoch that those disks had reached, and is part of the generation's name.
+    """
     matches = filter(None, map(_BOOT_FROM_DISKS.fullmatch, generations))
     return tuple(EpochId(int(each["term"]), int(each["epoch"])) for each in matches)
 
 
 class Copy(StrEnum):
-    """What is known of this host's copy of the guest. Even that of the owner is not always current."""
+    """Whether this host's copy of the guest has the latest writes. Even the owner's copy is not always current."""
 
     CURRENT = "current"  # the guest has last run here, or has failed over to this host
     STALE = "stale"  # another host has, or may have, later writes
@@ -76,7 +80,7 @@ class Copy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
-    """The guest's other host."""
+    """The addresses, ports and public key of the guest's other host."""
 
     host: str
     port: int = 0  # control port of its secondary; 0: it has only connected as a primary, and cannot be queried
@@ -89,7 +93,7 @@ class PeerAddress:
         return self.host, *self.fallbacks
 
     def is_same_secondary(self, other: PeerAddress) -> bool:
-        """Return whether both name one secondary, of which links may have been added, removed or reordered."""
+        """Return whether both name the same secondary: the same key and port, and at least one common IP address."""
         return (self.key, self.port) == (other.key, other.port) and not set(self.addresses).isdisjoint(other.addresses)
 
 
@@ -168,7 +172,7 @@ class FailoverRecord:
         return self.phase is FailoverPhase.SEALED
 
     def is_of(self, record: Ownership) -> bool:
-        """Return whether `record` holds the term of this failover. Then only this host may run the guest."""
+        """Return whether `record` is in the term that this failover began. Only this host may then run the guest."""
         return record.promoted and record.term == self.term
 
     def is_ahead_of(self, record: Ownership) -> bool:
@@ -265,7 +269,7 @@ class Ownership:
         return Lineage(self.generations, self.domain, DiskLineage(attached, self.removed_disks))
 
     def newest_volume(self, disk: str) -> VolumeRecord | None:
-        """Return the volume that has what the record's generations have written to a disk; None: none here has."""
+        """Return this host's volume that has all writes of the record's generations to `disk`; None: there is none."""
         if disk in self.accepted_volumes:
             return None
         for volume in self.volumes:
@@ -276,7 +280,7 @@ class Ownership:
 
     @property
     def is_accepted(self) -> bool:
-        """Whether the guest is to boot from an accepted() copy."""
+        """Whether an operator has accepted this entire copy with `disk accept`, and the guest has not booted since."""
         return any(not each.replaces for each in self.accepted_volumes.values())
 
     @property
@@ -285,12 +289,15 @@ class Ownership:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the guest boots on no host before etcd has another record."""
+        """Whether the guest is stopped in a cluster, so that no host may boot it until etcd has a new record."""
         return self.arbiter is ArbiterKind.CLUSTER and self.cause is Cause.STOP
 
     @property
     def complete_generation(self) -> str:
-        """For a guest that does not run here: the last generation, if the volumes have all its writes; otherwise ""."""
+        """The last generation, if this host's volumes have all of its writes; otherwise "".
+
+        Only meaningful for a guest that does not run here.
+        """
         is_known = self.copy is (Copy.CURRENT if self.is_owner else Copy.STALE) and not self.has_replica
         is_partial = any(each.content is VolumeContent.REPLICA for each in self.volumes)
         return self.generations[-1] if self.generations and is_known and not is_partial else ""
@@ -308,11 +315,11 @@ class Ownership:
         return self.is_standby and self.intent > self.term and not self.is_stopped
 
     def is_foreign(self, cluster_uuid: str, host: HostId) -> bool:
-        """Return whether the record is of another cluster, or of another member, than these."""
+        """Return whether this is a cluster's record that names another cluster or host than the given ones."""
         return self.arbiter is ArbiterKind.CLUSTER and (self.cluster_uuid, self.host) != (cluster_uuid, host)
 
     def is_past(self, arbiter: ArbiterKind, term: int) -> bool:
-        """Return whether this `term` of this `arbiter` has ended, so that its sessions may store nothing."""
+        """Return whether the record has a later term or another arbiter. Sessions of `term` may then store nothing."""
         return self.arbiter is not arbiter or self.term > term
 
     @property
@@ -327,7 +334,7 @@ class Ownership:
 
     @property
     def pending_boots(self) -> tuple[EpochId, ...]:
-        """Those of boots_from_disks() since which no guest has had the volumes."""
+        """The epochs of the boots from a standby's disks (see boots_from_disks()) whose guest has not started yet."""
         return boots_from_disks(tuple({each.generation for each in self.volumes}))
 
     @property
@@ -342,7 +349,7 @@ class Ownership:
         return self.arbiter is ArbiterKind.CLUSTER and (self.has_claim or self.never_ran)
 
     def yield_since_boot(self, boot_id: str) -> LastYield | None:
-        """Return `last_yield`, unless this host has rebooted since."""
+        """Return the last yield of the guest to this host; None: there was none in the host's boot `boot_id`."""
         return self.last_yield if self.last_yield and self.last_yield.boot_id == boot_id else None
 
     def has_booted_since(self, term: int) -> bool:
@@ -384,8 +391,9 @@ class Ownership:
         return replace(record, domain=domain, removed_disks=removed, accepted_volumes=accepted).with_volumes(attached)
 
     def protected_by(self, peer: PeerAddress, disks: Iterable[str]) -> Ownership:
-        """Return the record from the moment at which `peer` may have a replica of the guest and of these disks. A
-        failover would leave any other disk behind, so it counts as removed.
+        """Return the owner's record once `peer` may have a replica of the guest with these `disks`.
+
+        A failover would leave any other disk behind, so it counts as removed.
         """
         attached, volumes, removed = set(disks), [], dict(self.removed_disks)
         for volume in self.volumes:
@@ -428,7 +436,7 @@ class Ownership:
         return replace(self.with_unrelated_history(), conflict=conflict)
 
     def superseded(self) -> Ownership:
-        """Return the record of a guest that has failed over to the peer."""
+        """Return the former owner's record after the guest has failed over to the peer. Its copy is then stale."""
         return replace(self.outdated(), has_replica=False, replicated=True, promoted=False, domain="")
 
     # ------------------------------------------------------------ as the secondary
@@ -440,7 +448,10 @@ class Ownership:
     def standing_by(
         self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord], *, colo: bool = False
     ) -> Ownership:
-        """Return the record from the moment at which the secondary may write the source's data to these volumes."""
+        """Return the record that makes this host the standby of `peer`, whose copy has the lineage `source`.
+
+        Store it before the secondary writes that copy's data to `volumes`.
+        """
         is_ancestor = bool(self.generations) and self.generations[-1] in source.generations
 
         def left_behind(volume: VolumeRecord) -> VolumeRecord:
@@ -477,16 +488,19 @@ class Ownership:
     # ------------------------------------------------------------ requesting a term
 
     def with_intent(self, term: int) -> Ownership:
-        """Return the owner's record from the moment at which it may request `term` from etcd. Raises OwnershipError
-        unless that is the next term.
+        """Return the owner's record with its intent to request `term`, which is stored before the request to etcd.
+
+        Raises OwnershipError unless this host is the owner in a cluster, and `term` is the next term.
         """
         if self.arbiter is not ArbiterKind.CLUSTER or not self.is_owner or term != self.term + 1:
             raise self._not_in_role("owner", term - 1)
         return replace(self, intent=term)
 
     def with_disks_claimed(self, term: int) -> Ownership:
-        """Like with_intent(), for either host of a stopped guest. A final replica must have change logs by now. It then
-        equals a former owner's copy, so nothing has to be undone if the request loses. Raises OwnershipError.
+        """Return the record with the intent to request `term` from etcd, for either host of a stopped guest.
+
+        On the standby, the final replica becomes the guest's own volumes, so it must have change logs by now. It then
+        equals a former owner's copy, and nothing has to be undone if the request loses. Raises OwnershipError.
         """
         if self.is_owner:
             return self.with_intent(term)
@@ -508,11 +522,13 @@ class Ownership:
         proof: str = "",
         handover: bool = False,
     ) -> Ownership:
-        """Return the record of the standby of `term` that has stopped acknowledging, and has `epoch` on its volumes.
-        For the other arguments see FailoverRecord. Raises OwnershipError unless this host is that standby.
+        """Return the record with the claim of the standby of `term`, which has stopped acknowledging.
 
-        In a pair, the claim needs a `proof` instead. The replica is then all that is left of the guest, even if the
-        record was lost during the session, or is shared with the primary.
+        `epoch`: the one on its volumes. For the other arguments see FailoverRecord. Raises OwnershipError unless this
+        host is that standby.
+
+        In a pair, a `proof` that the old guest has stopped replaces that check. The replica is then all that is left of
+        the guest, even if the record was lost during the session, or is shared with the primary.
         """
         if self.arbiter is ArbiterKind.PAIR:
             valid = proof != "" and self.term <= term
@@ -537,9 +553,10 @@ class Ownership:
     def claimed_without_memory(
         self, term: int, last: EpochId | None = None, boot_id: str = "", *, required: int = 0
     ) -> Ownership:
-        """Like claimed(), for a standby that has only the guest's disks. `last`: the last epoch in their journal.
-        `required`: the owner's position (position.py), if it is known. Raises OwnershipError unless the disks are up
-        to date, and no session uses them.
+        """Return the record with the claim of a standby that has only the guest's disks, and so has to boot it.
+
+        `last`: the last epoch in their journal. `required`: the owner's position (position.py), if it is known. Raises
+        OwnershipError unless the disks are up to date, have reached that position, and are not used by a session.
         """
         if not self.up_to_date or self.has_replica:
             raise self._not_in_role("up-to-date standby", term)
@@ -565,16 +582,16 @@ class Ownership:
         return replace(self, failover=replace(self.failover, phase=FailoverPhase.CANCELLED))
 
     def claim_record(self) -> TermRecord:
-        """Return the term that this host's claim begins if it wins."""
+        """Return the TermRecord that makes this host the owner if its claim wins."""
         cause = Cause.SWITCHOVER if self.failover and self.failover.handover else Cause.FAILOVER
         return TermRecord(self.term + 1, self.host, None, cause, previous=self.owner)
 
     def relinquish_record(self) -> TermRecord:
-        """Return the term that gives a guest that never_ran back to its former owner."""
+        """Return the TermRecord that gives the guest back to its former owner, if it has never run here."""
         return self.term_record.next(self.previous or UNKNOWN_HOST, None, Cause.RELINQUISH)
 
     def override_record(self) -> TermRecord:
-        """Return the term in which an operator makes this host the owner."""
+        """Return the TermRecord with which an operator's override makes this host the owner."""
         return TermRecord(self.term + OVERRIDE_TERM_STEP, self.host, None, Cause.FORCED)
 
     # ------------------------------------------------------------ adopting a term
@@ -592,8 +609,10 @@ class Ownership:
         return self._adopted(self.host, record, self.peer if self.arbiter is ArbiterKind.PAIR else None)
 
     def adopted_in_cluster(self, host: HostId, record: TermRecord, peer: PeerAddress | None) -> Ownership:
-        """Like adopted(), for the agent of this `host`, which also adds the guest to the cluster. `peer`: the standby
-        if this host is the owner, otherwise the owner. No mode is inherited, because the guest's spec has it.
+        """Return the record once this host, whose ID is `host`, has adopted `record` from etcd. Raises OwnershipError.
+
+        A guest of a pair thereby joins the cluster. `peer`: the standby if this host is the owner, otherwise the owner.
+        The `colo` flag is cleared, because the guest's spec has the mode.
         """
         if self.arbiter is ArbiterKind.CLUSTER:
             if (self.host, self.term_record) == (host, record):
@@ -608,7 +627,10 @@ class Ownership:
         return replace(self, arbiter=ArbiterKind.CLUSTER, intent=0, colo=False)._adopted(host, record, peer)
 
     def left_cluster(self) -> Ownership:
-        """Return the record after leaving the cluster. Idempotent. Raises OwnershipError if it awaits_etcd."""
+        """Return the record as that of a pair, after the guest has left the cluster. Idempotent.
+
+        Raises OwnershipError while a failover to this host is in progress (`awaits_etcd`).
+        """
         if self.arbiter is ArbiterKind.PAIR:
             return self
         if self.awaits_etcd:
@@ -628,8 +650,10 @@ class Ownership:
         return replace(self._as_other_host(), owner=UNKNOWN_HOST, intent=0, has_replica=False).left_cluster()
 
     def in_term(self, term: int) -> Ownership:
-        """Return the record in `term`, unless it is in that term or a later one. The roles stay: a message from the
-        peer proves that a term is in use, but not that the peer's copy may replace this one.
+        """Return the record with its term raised to `term`, or unchanged if it is in that term or a later one.
+
+        The owner and the standby stay: a message from the peer proves that a term is in use, but not that the peer's
+        copy may replace this one.
         """
         if term <= self.term:
             return self
@@ -702,7 +726,7 @@ class Ownership:
         return replace(record, previous=new.previous, generation=new.generation, up_to_date=False)
 
     def _with_roles(self, owner: HostId, standby: HostId | None) -> Ownership:
-        """The roles in a pair follow from the sessions and boots on this host. In a cluster, only etcd assigns them."""
+        """Return a pair's record with this owner and standby. A cluster's is unchanged: only etcd assigns its roles."""
         return replace(self, owner=owner, standby=standby, intent=0) if self.arbiter is ArbiterKind.PAIR else self
 
     @property
@@ -723,24 +747,31 @@ class Ownership:
         return replace(record, copy=Copy.STALE)
 
     def discarded(self) -> Ownership:
-        """Return the record of a copy that the peer may overwrite, and that must not boot."""
+        """Return the record of a copy that an operator has discarded: it may be overwritten, and cannot boot."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.DISCARDED)
         record = self.restored()._with_roles(self._peer_address, None)
         return replace(record, copy=Copy.STALE, has_replica=False, replicated=False, volumes=volumes, conflict=None)
 
     def accepted(self) -> Ownership:
-        """Return the record of a stopped guest whose disks, except removed ones, begin an unrelated history."""
+        """Return the record after an operator has accepted a stopped guest's volumes as they are.
+
+        Its disks, except removed ones, begin a history that is unrelated to any other copy.
+        """
         volumes = self._relabel((*TRACKED, VolumeContent.BLANK, VolumeContent.DISCARDED), VolumeContent.UNKNOWN)
         replicated = self.replicated and self.arbiter is ArbiterKind.CLUSTER
         return replace(self.with_unrelated_history(), domain="", volumes=volumes, replicated=replicated)
 
     def with_accepted(self, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
-        """Return the record in which these disks boot only from these volumes. Each then gets a new disk ID."""
+        """Return the record with an operator's consent to boot these disks from these volumes, and from no others.
+
+        Each of them gets a new disk ID at that boot.
+        """
         return replace(self, accepted_volumes={**self.accepted_volumes, **volumes})
 
     def without_volume(self, identity: str) -> Ownership:
-        """Return the record once this volume is deleted, or another guest uses it. Its disk counts as removed, whatever
-        the volume has contained. Otherwise any volume would boot as a new disk.
+        """Return the record without the volume that has this identity, because it is deleted or another guest uses it.
+
+        Its disk counts as removed, whatever the volume has contained. Otherwise any volume would boot as a new disk.
         """
         removed = dict(self.removed_disks)
         for each in self.volumes:
@@ -751,9 +782,11 @@ class Ownership:
         return replace(self, volumes=rest, removed_disks=removed, up_to_date=self.up_to_date and not was_used)
 
     def unassigned(self, volume: VolumeRecord) -> Ownership:
-        """Like without_volume(), for a volume that keeps its data. A current copy continues with its other disks. Any
-        other copy is of no use with a disk missing, and becomes unknown, so that the peer cannot take it for contained.
-        All of its disks then count as removed, because a forced start accepts any other volume of an unknown copy.
+        """Return the record after an operator has unassigned `volume` from the guest. The volume keeps its data.
+
+        A current copy continues with its other disks. Any other copy is useless without one of its disks, so it becomes
+        unknown, and can no longer count as contained in the peer's. All of its disks then count as removed, because a
+        forced start accepts any other volume of an unknown copy.
         """
         record = self.without_volume(volume.identity)
         others = [each.disk for each in record.volumes if each.content in TRACKED]
@@ -764,7 +797,10 @@ class Ownership:
         )
 
     def restored(self) -> Ownership:
-        """Return what is still true of a record that may be out of date: anything may have happened since."""
+        """Return the record with its copy and volumes marked as unknown, and without its generations.
+
+        This is for a record that may be out of date, such as one from a backup: anything may have happened since.
+        """
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
         return replace(
             self,
@@ -801,7 +837,7 @@ class Ownership:
         return replace(self, volumes=result, removed_disks=removed)
 
     def _with_removed(self, known: Mapping[str, str]) -> Ownership:
-        """A disk that is not attached, and of which a volume is left here, is removed even if `known` omits it."""
+        """Return the record with the removed disks `known`, plus each unattached disk that still has a volume here."""
         left = (each.disk for each in self.volumes if each.disk_id and each.content not in TRACKED)
         return replace(self, removed_disks={**dict.fromkeys(left, _NO_GENERATION), **known})
 

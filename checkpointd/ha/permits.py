@@ -41,7 +41,10 @@ def adopt(
     peer: PeerAddress | None,
     cluster_uuid: str = "",
 ) -> Ownership:
-    """Store Ownership.adopted_in_cluster(), with the resulting permit. Raises OwnershipError and StateError."""
+    """Adopt `record` from etcd into the guest's ownership record, and issue or withdraw its permit to match.
+
+    For the arguments see Ownership.adopted_in_cluster(). Raises OwnershipError and StateError.
+    """
     return update(
         records,
         run_dir,
@@ -51,12 +54,12 @@ def adopt(
 
 
 def unmanage(records: OwnershipStore, run_dir: Path, uuid: str) -> Ownership:
-    """Store Ownership.left_cluster(), and withdraw the permit. Raises OwnershipError and StateError."""
+    """Store that the guest has left the cluster, and withdraw its permit. Raises OwnershipError and StateError."""
     return update(records, run_dir, uuid, Ownership.left_cluster)
 
 
 def update(records: OwnershipStore, run_dir: Path, uuid: str, change: Callable[[Ownership], Ownership]) -> Ownership:
-    """Like OwnershipStore.update(), and issue or withdraw the guest's permit to match."""
+    """Apply `change` to the guest's stored ownership record, and issue or withdraw its permit to match."""
     path = _path(records, run_dir, uuid)
 
     def changed(old: Ownership) -> Ownership:

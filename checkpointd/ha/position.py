@@ -45,7 +45,7 @@ def _mark(host_dir: Path, uuid: str) -> HighWaterMark:
 
 
 class PositionWriter:
-    """Advances the position during one term. Not thread-safe. Times are nanoseconds."""
+    """Stores the owner's position as it advances during one term. Not thread-safe. Times are nanoseconds."""
 
     def __init__(
         self, term: int, store: Callable[[EpochId], None], run: Callable[[Callable[[], None]], object]
@@ -55,7 +55,10 @@ class PositionWriter:
         self._epoch = self._due = 0
 
     def synced(self, epoch: int, now: int) -> None:
-        """Take HeartbeatAck.synced_epoch. Call this regularly, because an epoch may be too early to be stored."""
+        """Advance the position to `epoch`, which the standby has reported on its volumes (HeartbeatAck.synced_epoch).
+
+        At most one epoch per INTERVAL is stored and the others are ignored, so call this regularly.
+        """
         if epoch > self._epoch and now >= self._due:
             self._due = now + INTERVAL
             self._advance(epoch)

@@ -68,7 +68,10 @@ class Switchover(Request[None]):
 
 @dataclass(frozen=True)
 class Reload(Request[OptionsStatus]):
-    """Read the options again, and apply all or none. Return what the status reports once they are in effect."""
+    """Read the options again, and apply all changes or none.
+
+    Return the status of the options that are then in effect.
+    """
 
     overrides: Mapping[str, str] | None = None  # all of them, as in OptionsStatus; None: unchanged
     changes: Mapping[str, str] | None = None  # added to them by the primary, so that concurrent requests lose none
@@ -77,7 +80,7 @@ class Reload(Request[OptionsStatus]):
 
 @dataclass(frozen=True)
 class CheckReload(Request[None]):
-    """Fail if Reload would. Nothing changes."""
+    """Check that a Reload with these overrides would succeed, and fail otherwise. Nothing changes."""
 
     overrides: Mapping[str, str]
 
@@ -113,7 +116,7 @@ class ReloadSecondary(Request[tuple[bool, int | None]]):
 
 @dataclass(frozen=True)
 class AgentPoll(Request[Any]):
-    """Record whether this host's agent could claim a guest, and return the reply to Status."""
+    """Report to the secondary whether this host's agent could claim a guest. Return the secondary's status."""
 
     obstacle: Problem | None  # why it could not
     valid_ns: int  # without another poll in this time, the agent counts as down
@@ -140,7 +143,7 @@ class Evict(Request[None]):
 
 @dataclass(frozen=True)
 class Claim(Request[None]):
-    """Begin to claim a guest whose primary is lost in `term`."""
+    """Make the secondary stop acknowledging and store its claim, because the guest's primary is lost in `term`."""
 
     guest: str
     term: int
@@ -163,7 +166,7 @@ class CancelPromotion(Request[None]):
 
 @dataclass(frozen=True)
 class DropReplica(Request[None]):
-    """Drop a replica from before this `term` of this `arbiter`."""
+    """Drop the guest's replica if it is from an earlier term than `term`, or from another arbiter."""
 
     guest: str
     arbiter: ArbiterKind
@@ -189,7 +192,7 @@ class FreeRetainedMemory(Request[None]):
 
 @dataclass(frozen=True)
 class Quiesce(Request[dict[str, Any]]):
-    """Hold the volumes at one epoch. Return the "token" of the lease, that "epoch", and its "time"."""
+    """Keep a replica's volumes at one epoch, for a snapshot. Return the lease's "token", the "epoch" and its "time"."""
 
     guest: str
     timeout_ns: int
@@ -197,7 +200,7 @@ class Quiesce(Request[dict[str, Any]]):
 
 @dataclass(frozen=True)
 class RenewQuiesce(Request[None]):
-    """Renew the lease of Quiesce."""
+    """Renew the lease `token` from Quiesce, so that the replica's volumes stay at their epoch."""
 
     guest: str
     token: str
@@ -205,7 +208,7 @@ class RenewQuiesce(Request[None]):
 
 @dataclass(frozen=True)
 class Unquiesce(Request[None]):
-    """End the lease of Quiesce."""
+    """End the lease `token` from Quiesce, so that the replica's volumes are updated again."""
 
     guest: str
     token: str
@@ -234,7 +237,7 @@ class PollDrill(Request[DrillProgress]):
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PairState:
-    """The reply to ReadPairState."""
+    """A host's ownership state of a guest that is about to join the cluster. The reply to ReadPairState."""
 
     term: int = 0  # the cluster's first term must be higher
     managed: bool = False  # this host has not completed an earlier `unprotect`
@@ -244,14 +247,14 @@ class PairState:
 
 @dataclass(frozen=True)
 class Report(Request[Any]):
-    """Return the HostReport as JSON values, from which its digest is computed. None: that digest is `known`."""
+    """Return the agent's HostReport as JSON values, or None if the report still has the digest `known`."""
 
     known: str = ""
 
 
 @dataclass(frozen=True)
 class Wake(Request[None]):
-    """Read etcd and the caller's report now."""
+    """Make the agent read etcd and the caller's report now, instead of at its next poll."""
 
     caller: str = ""  # the ID of the agent whose report has changed; "": a command has changed etcd
     timeout = WAKE_TIMEOUT
@@ -259,7 +262,7 @@ class Wake(Request[None]):
 
 @dataclass(frozen=True)
 class DaemonStatuses(Request[dict[str, list[Any]]]):
-    """Return under "daemons" the reply to Status of each daemon that responds."""
+    """Return the status of each daemon on the host that responds, as a list under the key "daemons"."""
 
 
 @dataclass(frozen=True)
@@ -272,7 +275,10 @@ class History(Request[list[StateChange]]):
 @serializable
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """The reply to RunCommand: the exit code, and the fields of cli.result.Result."""
+    """The exit code and output of a command that another host has run: the reply to RunCommand.
+
+    See cli.result.Result.
+    """
 
     exit_code: int
     changed: bool
@@ -284,7 +290,7 @@ class CommandResult:
 
 @dataclass(frozen=True)
 class RunCommand(Request[CommandResult]):
-    """Run `checkpointd` with these arguments, if that command has declared that it may be forwarded with them."""
+    """Run `checkpointd` on the host with these arguments. Only a command that allows such forwarding is run."""
 
     words: tuple[str, ...]
     timeout = COMMAND_TIMEOUT
@@ -315,7 +321,7 @@ class PrepareStandby(Request[Problem | None]):
 
 @dataclass(frozen=True)
 class CheckStandby(Request[list[CheckResult]]):
-    """Like PrepareStandby, but return the result of each rule, and remove the new volumes again."""
+    """Test whether the host can be the guest's standby, and return each check's result. No new volume is kept."""
 
     spec: GuestSpec
     owner: Host
@@ -336,7 +342,10 @@ class PlanConversion(Request[Conversion]):
 
 @dataclass(frozen=True)
 class Convert(Request[str]):
-    """See Hypervisor.convert(). The host plans again, so a caller cannot choose the content of a file."""
+    """Convert a guest that runs on the host as PlanConversion has described. See Hypervisor.convert().
+
+    The host computes the plan again, so a caller cannot choose the content of a file.
+    """
 
     plan: PlanConversion
     changes: tuple[str, ...]  # it fails unless the plan still has these
@@ -363,7 +372,10 @@ class Redefine(Request[Definition]):
 
 @dataclass(frozen=True)
 class AddedDisks:
-    """What the owner's volumes have of the disks that a new definition adds."""
+    """Whether the owner's volumes are valid for the disks that a guest's new definition adds.
+
+    The reply to CheckAddedDisks.
+    """
 
     continued: dict[str, str]  # the disk ID of each disk whose volume is its newest
     refusals: list[str]  # for each volume that does not continue a removed disk, with the commands that accept it
@@ -371,7 +383,7 @@ class AddedDisks:
 
 @dataclass(frozen=True)
 class CheckAddedDisks(Request[AddedDisks]):
-    """Apply the start gate's rule to the disks that a new definition adds on the host, its owner. Nothing changes."""
+    """Check on the guest's owner whether the start gate would accept the disks that `new` adds. Nothing changes."""
 
     old: DomainInfo
     new: DomainInfo
@@ -399,7 +411,7 @@ class CheckColo(Request[Problem | None]):
 
 @dataclass(frozen=True)
 class CheckOptions(Request[None]):
-    """Fail if the guest has a primary on the host, and that would refuse these options."""
+    """Fail if the guest's primary on the host would refuse these options. Without a primary, the request succeeds."""
 
     uuid: Uuid
     options: Mapping[str, str]  # as in GuestSpec
@@ -416,7 +428,7 @@ class ReadPairState(Request[PairState]):
 
 @dataclass(frozen=True)
 class SampleReplica(Request[Extents]):
-    """Close the volumes of the guest's replica, and return where the owner has to read for PurgeVolumes."""
+    """Close the volumes of the guest's replica. Return the extents that the owner must read to allow PurgeVolumes."""
 
     uuid: Uuid
     timeout = TOOLSTACK_TIMEOUT
@@ -433,7 +445,7 @@ class ReadCopy(Request[SourceCopy]):
 
 @dataclass(frozen=True)
 class PurgeResult:
-    """The paths of a guest's volumes on one host."""
+    """The paths of the volumes that PurgeVolumes has removed from a host, and of those that it has kept."""
 
     removed: list[str]
     kept: list[str]  # still in its record: they are no replica, or are inactive

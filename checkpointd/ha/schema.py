@@ -68,7 +68,7 @@ class Host:
 
     @property
     def after_boot(self) -> Host:
-        """The entry without that announcement."""
+        """The host's entry after its next boot: a drain for the shutdown has ended, and an operator's remains."""
         return replace(self, drain=Drain.OPERATOR if self.drain in (Drain.OPERATOR, Drain.BOTH) else None)
 
     @property
@@ -81,7 +81,7 @@ class Host:
 
 
 class Desired(StrEnum):
-    """What the cluster does with a guest."""
+    """The state in which the cluster is to keep a guest."""
 
     RUNNING = "running"  # runs and protects it
     STOPPED = "stopped"  # it was shut down or destroyed; `checkpointd start` boots it
@@ -147,7 +147,7 @@ class GuestSpec:
 
     @property
     def first_standby(self) -> HostId | None:
-        """The first candidate for its standby."""
+        """The host to try first as the guest's standby; None: there is no preference."""
         return self.next_standby or self.preferred_standby
 
 
@@ -177,7 +177,7 @@ class ClusterState:
         return any(host.zone for host in self.hosts.values())
 
     def without(self, removed: Iterable[HostId]) -> ClusterState:
-        """Return the state after the removal of these hosts."""
+        """Return the state with the hosts `removed` moved from the members to the list of removed hosts."""
         gone = {*self.removed, *removed}
         return replace(
             self,

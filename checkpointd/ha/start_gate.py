@@ -140,9 +140,10 @@ def admit(
 
 
 def second_domain(uuid: str, domid: int | None) -> OwnershipError:
-    """Return the refusal of a guest that already has this domain; None: one that is starting or ending. The record
-    describes only one, whose primary relies on its generations and on `replicated`. Before that primary has a session,
-    the secondary would not object.
+    """Return the error that refuses a second domain of a guest. `domid`: the first; None: it is starting or ending.
+
+    The ownership record describes only one domain, whose primary relies on its generations and on `replicated`. Before
+    that primary has a session, the secondary would not object to a second one.
     """
     domain = "a domain" if domid is None else f"domain {domid}"
     return OwnershipError(
@@ -159,7 +160,7 @@ def _is_lost(record: Ownership, disks: Mapping[str, Path]) -> bool:
 
 
 def lost_record(record: Ownership, name: str, found: Sequence[VolumeProbe]) -> Ownership:
-    """Return a record that lets the overrides name the guest and its volumes."""
+    """Return a replacement for a lost record: an unknown copy, with the name and volumes that an override needs."""
     present = (
         VolumeRecord(each.path, each.identity, VolumeContent.UNKNOWN, each.disk) for each in found if each.identity
     )
@@ -312,8 +313,9 @@ def read_content(
     eras: Mapping[str, Callable[[], Sequence[int]]],
     extents: Extents,
 ) -> dict[str, ContentReport]:
-    """Read what the peer has requested of the guest's volumes. `eras`: Tracker.read of each disk of a running guest.
-    Raises what that raises, except OSError.
+    """Return the checksums of the `extents` that the peer has requested of the guest's volumes, by disk.
+
+    `eras`: Tracker.read of each disk of a running guest. Its exceptions are passed on, except OSError and ValueError.
     """
     return {
         disk: ChangeLog(records.host_dir, uuid, disk).report(disks[disk], wanted, eras.get(disk))
@@ -390,7 +392,10 @@ def probe_stopped(records: OwnershipStore, record: Ownership) -> list[VolumeProb
 
 
 def inspected(records: OwnershipStore, record: Ownership, found: VolumeProbe) -> VolumeProbe:
-    """Return the probe of a volume that is not being written, with the evidence of its acceptance or change log."""
+    """Return `found` with the evidence of whether the volume is unchanged. Nothing may be writing to the volume.
+
+    It is compared with the content that an operator has accepted, if any, and otherwise with its change log.
+    """
     if accepted := record.accepted_volumes.get(found.disk):
         return replace(found, evidence=INTACT if _has_accepted_content(found, accepted) else MODIFIED)
     return replace(found, evidence=inspect(records.host_dir, record, found.disk, Path(found.path)))

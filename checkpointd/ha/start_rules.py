@@ -57,14 +57,17 @@ def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
 
 
 def displaced_disks(record: Ownership, probe: VolumeProbe) -> list[str]:
-    """Return the removed disks whose lineage an operator has to discard before the guest may use this volume."""
+    """Return the removed disks whose place this volume would take without being their newest, intact volume.
+
+    The guest may use the volume only after an operator has accepted it.
+    """
     if integrity_of(record, probe) is Integrity.INTACT:
         return []
     return [disk for disk in disks_of(record, probe) if disk in record.removed_disks]
 
 
 def disks_of(record: Ownership, probe: VolumeProbe) -> list[str]:
-    """Return the name under which a volume is attached, and the one under which it was before."""
+    """Return the names of the disk as which a volume is attached now, and of any disk as which it is recorded."""
     return sorted({probe.disk, *(each.disk for each in record.volumes if each.identity == probe.identity)})
 
 
@@ -245,7 +248,7 @@ def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
     return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
 
 
-# In place of no objection, until the standby has stored that its disks are outdated.
+# The reply of a standby that has no other objection, until it has stored that its disks are outdated.
 UP_TO_DATE: Final = Problem(RefusalCode.REPLICA, "The standby may boot the guest.", "Check `checkpointd status`.")
 
 
@@ -314,7 +317,7 @@ def objection(
 
 
 def unreadable_record(guest: str, arbiter: ArbiterKind) -> Problem:
-    """Return the objection() of a host that cannot read its record."""
+    """Return the objection to the peer's start of a guest when this host cannot read its own ownership record."""
     return Problem(
         RefusalCode.PEER_UNREACHABLE if arbiter is ArbiterKind.CLUSTER else RefusalCode.PEER_UNKNOWN,
         "The secondary cannot read its ownership record, so it may have run the guest.",

@@ -85,8 +85,9 @@ class OwnershipStore:
         return self.directory / f"{_canonical(uuid)}{_SUFFIX}"
 
     def load(self, uuid: str) -> Ownership:
-        """Return a guest's record, or a blank one (term 0) if there never was one. One that was removed or restored has
-        an unknown copy. Raises StateError.
+        """Return a guest's record, or a blank one (term 0) if there never was one. Raises StateError.
+
+        If the file was removed, or restored from a backup, the result has Copy.UNKNOWN.
         """
         path = self.path(uuid)
         updates = _updates(path)  # first, because update() writes it last
@@ -166,7 +167,10 @@ class OwnershipStore:
         state_file.check_files([self.path(uuid), *(path for path in disk_files if path.suffix in _VERSIONED)])
 
     def sync(self) -> None:
-        """Make what load() has returned durable, without waiting for a lock. Raises StateError."""
+        """Sync the directory of the records, so that what load() has returned is durable.
+
+        Takes no lock. Raises StateError.
+        """
         try:
             with suppress(FileNotFoundError):  # this host has never had a record
                 fsync_directory(self.directory, self._files)
@@ -342,7 +346,7 @@ def _decode(data: bytes, path: Path) -> _RecordFile:
 
 
 def _stored_update(record: Path) -> int:
-    """Return the _RecordFile.update of a record; 0: it is missing or damaged."""
+    """Return the update counter that is stored in a record's file; 0: the file is missing or damaged."""
     try:
         return _decode(record.read_bytes(), record).update
     except (OSError, ValueError):
@@ -350,5 +354,5 @@ def _stored_update(record: Path) -> int:
 
 
 def _updates(record: Path) -> int:
-    """Return the last _RecordFile.update that a record's lock file has; 0: none."""
+    """Return the update counter that is stored in the lock file beside a record; 0: there is none."""
     return HighWaterMark(record.with_suffix(".lock")).read(record.stem)

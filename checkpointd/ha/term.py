@@ -54,7 +54,7 @@ class TermRecord:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether a boot needs another term. The standby then has the final disks, and no replica of the memory."""
+        """Whether the guest is stopped, so that a boot needs a new term. The standby then has only the final disks."""
         return self.cause is Cause.STOP
 
     def next(self, owner: HostId, standby: HostId | None, cause: Cause) -> TermRecord:

@@ -51,8 +51,10 @@ class Fence(Protocol):
         ...
 
     def begin_attempt(self, alive_ns: int, cancelled: Callable[[], bool]) -> None:
-        """Set FenceTarget.alive_ns and the `cancelled` of HostFence for the next fence(). A fence that neither shares
-        its results nor runs a program ignores both.
+        """Prepare the next call of fence().
+
+        `alive_ns`: when the host was last known to be alive; an earlier power-off is no proof. `cancelled` is polled,
+        and aborts fence() by returning True. A fence that neither shares its results nor runs a program ignores both.
         """
         return
 

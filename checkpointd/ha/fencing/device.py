@@ -64,7 +64,10 @@ class DeviceFence(HostFence):
         return None if self._closed else result.problem
 
     def fence(self, timeout: float) -> FenceResult:
-        """Try each device for `timeout` seconds. If another guest is doing so, wait for its result instead."""
+        """Power the host off, trying each device in turn for `timeout` seconds.
+
+        If the fence of another guest is already doing so, wait for its result instead.
+        """
         target, began_ns = self._target, time.monotonic_ns()
 
         def usable(stored: DeviceResult) -> bool:

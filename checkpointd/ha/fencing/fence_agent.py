@@ -69,7 +69,7 @@ class _Option:
 
 
 class FenceAgent:
-    """One agent with one options file. All methods raise FenceAgentError."""
+    """Runs one fence agent, such as fence_ipmilan, with one options file. All methods raise FenceAgentError."""
 
     def __init__(self, name: str, options_file: Path) -> None:
         """Find the program and read the file. Runs nothing."""

@@ -51,7 +51,7 @@ class HandedBack:
 
 
 class OwnerArbiter(Protocol):
-    """Decides for one engine. A result of None leaves the term and the owner unchanged."""
+    """Decides for one engine when its guest's term ends. A result of None leaves the term and the owner unchanged."""
 
     can_drop_standby: bool  # a new term releases the output, without a reply or a fence of the secondary
 
@@ -61,7 +61,7 @@ class OwnerArbiter(Protocol):
         """
 
     def has_ended(self, record: Ownership) -> bool:
-        """Return whether the stored record has ended the engine's right to change it, and to use its secondary."""
+        """Return whether `record` makes the engine obsolete: it may neither change the record nor use its secondary."""
 
     def set_fence_delay(self, fence_delay_ns: int | None) -> None:
         """Set the time from the last contact to a fence; None: never fence. A changed delay starts again."""
@@ -70,13 +70,19 @@ class OwnerArbiter(Protocol):
         """Return whether to power off the secondary's host now. Call this at each tick."""
 
     def on_fence_done(self, term: int, *, fenced: bool) -> LaterTerm | None:
-        """Decide on the result of that fence. `term`: the engine's."""
+        """Return the term in which the guest continues after the secondary's host was fenced; None: the fence failed.
+
+        `term`: the engine's.
+        """
 
     def on_refused(self, term: int, code: str, peer_term: int) -> LaterTerm | FailedOver | None:
-        """Decide on the message REFUSED, with its code and term. `term`: the engine's."""
+        """Return what the secondary's REFUSED, with its `code` and `peer_term`, means for an engine in `term`."""
 
     def on_handover_reply(self, *, started: bool) -> SwitchedOver | HandedBack | None:
-        """Decide on the final reply to HANDOVER."""
+        """Return the outcome of a switchover from the final reply to HANDOVER.
+
+        `started`: the secondary runs the guest.
+        """
 
     def check_detach(self, name: str) -> None:
         """Raise OwnershipError unless the engine may exit without a message to its secondary. Thread-safe."""

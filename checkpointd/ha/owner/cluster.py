@@ -1,4 +1,4 @@
-"""The cluster's arbiter in the primary. Pure."""
+"""The primary's arbiter for a guest of a cluster, which leaves all decisions on ownership to the agent. Pure."""
 
 from __future__ import annotations
 

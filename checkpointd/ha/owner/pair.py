@@ -1,4 +1,4 @@
-"""The pair's arbiter in the primary. Pure."""
+"""The primary's arbiter for a guest of a pair: it decides when to fence the secondary, and when a term ends. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RECONNECT_NS: Final = 1_000_000_000
 
 
 class PairOwnerArbiter:
-    """Decides within the primary. The proof is a fence, or the secondary's reply."""
+    """Decides in a pair's primary which host continues the guest, on the proof of a fence or the secondary's reply."""
 
     can_drop_standby = False
 
@@ -56,9 +56,11 @@ class PairOwnerArbiter:
         return True
 
     def _tick(self, now: int, last_contact_ns: int) -> bool:
-        """Credit a local stall. Return False after a sudden one: the secondary's messages may still be in the socket.
+        """Record a tick, and extend the fence delay if this process has stalled. Return whether a fence may start now.
 
-        Only the first stall since the last contact restarts the delay, or an overloaded host would never fence.
+        It may not directly after a stall that follows a normal tick, because the secondary's messages may still be in
+        the socket. Only the first stall since the last contact restarts the entire delay, or an overloaded host would
+        never fence.
         """
         previous, self._tick_ns = self._tick_ns, now
         if previous is None:

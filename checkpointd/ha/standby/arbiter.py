@@ -47,7 +47,7 @@ class Sender(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standby:
-    """What the state machine reports to its arbiter."""
+    """The state of one guest's secondary, which the state machine passes to its arbiter with each event."""
 
     state: SecondaryState
     record: Ownership  # the last one that the machine has stored or obeyed
@@ -68,7 +68,7 @@ class Standby:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Sent several times a second."""
+    """A timer event, on which the arbiter checks its timeouts. It is sent several times a second."""
 
     now_ns: int
     unreachable_ns: int  # time since the primary's last message; 0 within the peer timeout
@@ -101,7 +101,7 @@ class RecordLoaded:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRequested:
-    """The agent has quorum, and would replace the record of `term`."""
+    """The agent orders a claim: it has quorum, and is ready to replace the record of `term` in etcd."""
 
     term: int
 
@@ -113,7 +113,7 @@ DriverEvent = Tick | ProbeDone | FenceDone | RecordLoaded | ClaimRequested
 
 @dataclass(frozen=True, slots=True)
 class SessionStarted:
-    """A new engine has the session. Any replica is from its predecessor."""
+    """A new engine has started a session. Any existing replica is from an earlier engine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,14 +124,17 @@ class EpochCommitted:
 
 @dataclass(frozen=True, slots=True)
 class EngineAlive:
-    """An engine has sent a message. Unless the machine is held, it returns to `standby`."""
+    """An engine has sent a message. The state machine returns to `standby`, unless a Hold is in effect."""
 
     sent_replica: bool  # the committed epoch is from this engine
 
 
 @dataclass(frozen=True, slots=True)
 class EngineLost:
-    """The supervisor has reported the session's engine lost. `Standby.engine_reported_lost`: not for the first time."""
+    """The primary's supervisor has reported that the session's engine is lost.
+
+    `Standby.engine_reported_lost` is set if it has reported that before.
+    """
 
     reason: Problem
     running: bool  # the guest runs with its output blocked; otherwise it is stalled
@@ -157,7 +160,7 @@ class ReplicaSuspect:
 
 @dataclass(frozen=True, slots=True)
 class SwitchoverFailed:
-    """The primary has repeated its HANDOVER, so it can still resume the guest that could not be started here."""
+    """The guest could not be started here after a handover. The primary has repeated HANDOVER, so it can resume it."""
 
     term: int
     epoch: int
@@ -199,7 +202,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """End the hold, and answer the deferred requests."""
+    """End the Hold, and reply to the primary's requests that it has deferred."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,12 +218,12 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class ExpireOverride:
-    """Continue as if no operator had run `failover --force`. A claim in progress remains."""
+    """Cancel an operator's `failover --force`, which was not stored in time. A claim in progress remains."""
 
 
 @dataclass(frozen=True, slots=True)
 class Obey:
-    """Act on a record that another process has stored."""
+    """Make the state machine act on an ownership record that another process has stored."""
 
     record: Ownership
 
@@ -244,7 +247,10 @@ class FencePeer:
 
 @dataclass(frozen=True, slots=True)
 class CancelFence:
-    """Do not start the current fence, or kill it. A killed one has failed, and its request may still take effect."""
+    """Cancel the current fence: do not start it, or kill its program.
+
+    A killed fence fails, but may still take effect.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,7 +280,10 @@ Command = (
 
 
 class StandbyArbiter(Protocol):
-    """Decides for one guest. The static methods need only the record, so they also serve a guest without a machine."""
+    """Decides when one guest's secondary fences, claims and promotes.
+
+    The static methods need only the record, so they also serve a guest without a state machine.
+    """
 
     needs_fence: bool  # the driver creates a fence for each session, and tests it periodically
     needs_agent: bool  # a failover needs this host's agent, so the replica is ready only while that polls
@@ -283,10 +292,13 @@ class StandbyArbiter(Protocol):
     def __init__(self, policy: FailoverPolicy) -> None: ...
 
     def handle(self, event: ArbiterEvent, standby: Standby) -> list[Command]:
-        """Return the response to an event."""
+        """Process an event, and return the commands that the state machine must execute."""
 
     def advance(self, standby: Standby) -> list[Command]:
-        """Return the next step that `standby` permits. Called at the end of each of the machine's events."""
+        """Return the commands for the next step of a failover, if one is due.
+
+        Called after each event of the machine.
+        """
 
     def accepts_override(self, standby: Standby) -> bool:
         """Return whether `failover --force` would promote the replica."""
@@ -295,13 +307,13 @@ class StandbyArbiter(Protocol):
         """Return whether an exit in `engine-lost` or `peer-lost` must wait for INVALIDATE or for the failover."""
 
     def mutes(self, record: Ownership) -> bool:
-        """Return whether no primary may get any message."""
+        """Return whether the secondary must send no message at all to any primary of the guest."""
 
     def may_have_stopped_guest(self) -> bool:
-        """Return whether the destruction of the old guest may be this arbiter's doing, and not an operator's."""
+        """Return whether a fence of this arbiter, rather than an operator, may have destroyed the primary's guest."""
 
     def may_yet_stop_guest(self, standby: Standby) -> bool:
-        """Return whether an attempt that has failed may still stop the old guest."""
+        """Return whether a fence that has failed may still take effect, and stop the primary's guest."""
 
     @staticmethod
     def refusal(record: Ownership, sender: Sender) -> Problem | None:

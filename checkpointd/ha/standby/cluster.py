@@ -1,7 +1,7 @@
 """The cluster's arbiter in the secondary. Pure.
 
-The agent and etcd decide, so this only admits sessions by the stored record and relays the agent. It needs no rule for
-stale replicas: the owner's output stays blocked for as long as a replica of its term can win.
+The agent and etcd decide, so this only admits sessions by the stored record, and executes the agent's orders. It needs
+no rule for stale replicas: the owner's output stays blocked for as long as a replica of its term can win.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ from checkpointd.util.problem import Problem
 
 
 class ClusterStandbyArbiter:
-    """*A claim ends all replies*, from its start until a later term as the standby. The old guest may be running, and
-    any reply could unblock output that the promotion rolls back: an ack, and every form of "no replica".
+    """Decides for a cluster's secondary: it admits sessions by the stored record, and claims when the agent orders it.
+
+    From the start of a claim until a later term as the standby, the secondary sends no reply. The old guest may be
+    running, and an ack or any form of "no replica" could unblock output that the promotion rolls back.
     """
 
     needs_fence = False
@@ -87,7 +89,7 @@ class ClusterStandbyArbiter:
         return standby.state in (SecondaryState.PEER_LOST, *CLAIMS)
 
     def awaits_primary(self, standby: Standby) -> bool:
-        """The owner's agent removes a standby that has exited."""
+        """Return False: the secondary may exit at once, because the owner's agent then removes it as the standby."""
         return False
 
     def mutes(self, record: Ownership) -> bool:
@@ -112,8 +114,10 @@ class ClusterStandbyArbiter:
 
     @staticmethod
     def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
-        """Only the owner in the adopted term. An early HELLO is repeated until this host has adopted its term and
-        destroyed its stale domain. The sender's agent stops an obsolete engine.
+        """Return whether to answer a HELLO: only if it is from the owner in the adopted term, and this is its standby.
+
+        An early HELLO is repeated until this host has adopted its term and destroyed its stale domain. The sender's
+        agent stops an obsolete engine.
         """
         if sender.arbiter is not ArbiterKind.CLUSTER or guest_here or record.has_claim or not record.is_standby:
             return False
@@ -121,14 +125,17 @@ class ClusterStandbyArbiter:
 
     @staticmethod
     def admits_learner(record: Ownership, key: str, term: int) -> bool:
-        """Only the owner in the adopted term, and only if that term does not rely on this host's copy."""
+        """Return whether the sender is the owner in the adopted term, and this host is neither owner nor standby."""
         return (host_id(key), term) == (record.owner, record.term) and not (record.is_owner or record.is_standby)
 
     @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> None:
-        """The next record is the reply."""
+        """Return no reply to HANDOVER. In a cluster, the next record in etcd shows the result of a switchover."""
 
     @staticmethod
     def may_boot(record: Ownership) -> bool:
-        """Otherwise the agent decides: it relinquishes the guest if the former owner still has its memory."""
+        """Return whether the secondary boots a guest whose memory is lost: only after an operator's override.
+
+        Otherwise the agent decides. It relinquishes the guest if the former owner still has its memory.
+        """
         return record.cause is Cause.FORCED

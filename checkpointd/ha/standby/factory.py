@@ -15,5 +15,5 @@ def arbiter_of(record: Ownership) -> type[StandbyArbiter]:
 
 
 def may_become_up_to_date(record: Ownership) -> bool:
-    """Return whether `up_to_date` may be set on stable storage, whatever value has been read."""
+    """Return whether this host is a cluster's standby, whose stored `up_to_date` flag can be set at any time."""
     return record.is_standby and arbiter_of(record).boots_from_disks

@@ -21,7 +21,7 @@ class OldGuestStatus(Enum):
 
 
 class OldGuest:
-    """Tracks how long the old guest has stalled, and how far it is ahead of the replica."""
+    """Tracks how long the guest on the primary's host has been stalled, and how far it has run beyond the replica."""
 
     def __init__(self, engine_restart_ns: int) -> None:
         self.status = OldGuestStatus.UNKNOWN
@@ -78,7 +78,10 @@ class OldGuest:
             self._outdate(standby.last_contact_ns)
 
     def on_engine_alive(self, *, sent_replica: bool) -> None:
-        """The replica is current if its own engine is alive after all, unless the guest has run far ahead."""
+        """Record a message from an engine.
+
+        If that engine has sent the replica, the replica is current again, unless the guest has run far ahead of it.
+        """
         self.status = OldGuestStatus.UNKNOWN
         outdated_ns = self._outdated_ns
         if sent_replica and outdated_ns is not None and self._ran_until_ns - outdated_ns <= self._restart_ns:

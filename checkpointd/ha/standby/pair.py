@@ -43,7 +43,7 @@ class FenceStep(Enum):
 
 
 class PairStandbyArbiter:
-    """Enforces these invariants (docs/design/invariants.md):
+    """Decides when a pair's secondary fences and fails over. It enforces these invariants (docs/design/invariants.md):
 
     4. *One running guest.* A claim needs a successful fence, a handover or an operator's override.
     9. *Only a timeout* starts a failover. While the supervisor is reachable, a lost engine is awaited: indefinitely if
@@ -129,7 +129,7 @@ class PairStandbyArbiter:
         return self._fence(standby) if self.step is FenceStep.DUE else []
 
     def _is_override_pending(self, standby: Standby) -> bool:
-        """An override first waits for a fence in progress. That has its own timeout, which is longer."""
+        """Return whether a `failover --force` is waiting and can expire. It cannot while a fence is in progress."""
         return standby.overridden and self.step is not FenceStep.FENCING
 
     # ------------------------------------------------------------ the primary is reachable
@@ -142,7 +142,10 @@ class PairStandbyArbiter:
             self._unproven_fence_epoch = None
 
     def _cancel_failover(self) -> list[Command]:
-        """Also remove the failover record of a failed fence. A fence in progress ends only with its FenceDone."""
+        """Abandon the failover, and remove the failover record that a failed fence has left.
+
+        Does nothing during a fence, which ends only with its FenceDone.
+        """
         if self.step is FenceStep.FENCING:
             return []
         self.step = FenceStep.NONE
@@ -171,8 +174,10 @@ class PairStandbyArbiter:
         return []
 
     def _spare_host(self, tick: a.Tick, standby: Standby, *, was_withheld: bool) -> list[Command]:
-        """Wait instead of fencing, which would stop the host's other guests. If the supervisor is unreachable too and
-        has not reported a stall, the guest may be running. The effect of an earlier failed fence is unknown.
+        """Wait for a new engine instead of fencing the primary's host, on which other guests are still reachable.
+
+        If the supervisor is unreachable too and has not reported a stall, assume that the guest is running. The effect
+        of an earlier failed fence is unknown.
         """
         assert tick.neighbours_ns is not None, "a neighbour is reachable"
         commands: list[Command] = []
@@ -287,12 +292,15 @@ class PairStandbyArbiter:
         return waits and standby.unreachable_ns > 0
 
     def awaits_primary(self, standby: Standby) -> bool:
-        """A stale replica is never promoted automatically. But until the probe has ended, it may be the only copy."""
+        """Return whether the secondary must delay its exit, because the replica may still be needed for a failover.
+
+        A stale replica is never promoted automatically. But until the probe has ended, it may be the only copy.
+        """
         undecided = standby.state is SecondaryState.PEER_LOST and self.step is not FenceStep.BLOCKED
         return undecided or not self.old_guest.ahead_ns(standby)
 
     def mutes(self, record: Ownership) -> bool:
-        """A claim has always won, and only a refusal or a HANDOVER_REPLY informs the old primary of that."""
+        """Return False: in a pair every claim wins, and only a refusal or HANDOVER_REPLY informs the old primary."""
         return False
 
     def may_have_stopped_guest(self) -> bool:
@@ -303,16 +311,19 @@ class PairStandbyArbiter:
 
     @staticmethod
     def refusal(record: Ownership, sender: Sender) -> None:
-        """A cluster's engine is only early: the agent has yet to add the guest on this host."""
+        """Refuse no engine permanently. A cluster's engine retries until the agent has added the guest on this host."""
 
     @staticmethod
     def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
-        """Any trusted host in any term, because a pair learns terms from HELLO. A relinquish is completed first."""
+        """Return whether to answer a HELLO: yes for any pair's engine, unless a relinquish is in progress.
+
+        The term is not checked, because a pair's secondary adopts terms from HELLO.
+        """
         return sender.arbiter is ArbiterKind.PAIR and not record.is_promotion_cancelled
 
     @staticmethod
     def admits_learner(record: Ownership, key: str, term: int) -> bool:
-        """A pair has no third host."""
+        """Return False, because a pair has no learners."""
         return False
 
     @staticmethod

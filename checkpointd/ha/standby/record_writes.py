@@ -14,7 +14,10 @@ from checkpointd.ha.term import TermRecord
 
 @dataclass(frozen=True, slots=True)
 class AdoptTerm:
-    """Store the later term of a HELLO. The owner stays, until that session may overwrite the volumes."""
+    """Store the later term from a primary's HELLO.
+
+    The recorded owner changes only once the volumes may be overwritten.
+    """
 
     term: int
     next_epoch: int
@@ -25,7 +28,7 @@ class AdoptTerm:
 
 @dataclass(frozen=True, slots=True)
 class SetUpToDate:
-    """Store Ownership.up_to_date, unless `term` has ended."""
+    """Store whether the standby's disks have every confirmed write (Ownership.up_to_date), unless `term` has ended."""
 
     term: int
     value: bool
@@ -53,7 +56,10 @@ class StoreClaim:
     last_yield: LastYield | None = None  # see Ownership
 
     def apply(self, record: Ownership, boot_id: str) -> Ownership:
-        """Change nothing if the term has ended. Raises OwnershipError if this host is not its standby."""
+        """Return the record with the claim, or unchanged if the term has ended.
+
+        Raises OwnershipError if this host is not the standby of that term.
+        """
         if record.term > self.term:
             return record
         last_yield = self.last_yield and replace(self.last_yield, boot_id=boot_id)
@@ -64,13 +70,16 @@ class StoreClaim:
 
 @dataclass(frozen=True, slots=True)
 class AdoptRecord:
-    """Resolve the claim or the cancelled promotion of `term` by its `successor`, unless it is resolved."""
+    """Adopt `successor`, the record that ends a pending claim or a cancelled promotion of `term`."""
 
     term: int
     successor: TermRecord
 
     def apply(self, record: Ownership, _boot_id: str) -> Ownership:
-        """Change nothing in a record that was restored or copied, because that has lost its failover."""
+        """Return the record with `successor` adopted, or unchanged if nothing is pending in `term`.
+
+        A record that was restored or copied also stays unchanged, because it has lost its failover.
+        """
         unresolved = record.term == self.term and (record.has_claim or record.is_promotion_cancelled)
         return record.adopted(self.successor) if unresolved and record.copy is not Copy.UNKNOWN else record
 
