@@ -13,7 +13,7 @@ _TEMPORARY = ".new"
 
 
 class FileSystem(Protocol):
-    """The calls of module `os` that read and write files here. Tests replace them by a disk that crashes."""
+    """The functions of `os` with which state files are read and written. Tests substitute a disk that crashes."""
 
     def open(self, path: str, flags: int, mode: int = 0o777) -> int: ...
     def read(self, fd: int, length: int, /) -> bytes: ...
@@ -48,8 +48,9 @@ def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, fil
 
 
 def put_volatile(path: Path, data: bytes) -> None:
-    """Like put(), for a file below the run directory. Missing directories are created, if necessary in the reserved
-    space, but not synced.
+    """Replace a file below the run directory atomically. Raises OSError.
+
+    Missing directories are created, if necessary in the reserved space, but are not synced.
     """
     if not path.parent.is_dir():
         reserve.make_directory(path.parent)
@@ -57,7 +58,10 @@ def put_volatile(path: Path, data: bytes) -> None:
 
 
 def _write(path: str, data: bytes | Callable[[int], bytes], files: FileSystem, *, truncate: bool) -> None:
-    """Write and sync a file. Without `truncate`, its blocks are overwritten, and only the rest is freed."""
+    """Write and sync a file.
+
+    Without `truncate`, overwrite it in place, so that it needs no new blocks, and then cut it.
+    """
     fd = files.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if truncate else 0), 0o600)
     try:
         view = content = data(fd) if callable(data) else data

@@ -52,7 +52,7 @@ def refused(
 
 
 def failed(name: str, error: CheckpointdError) -> CheckResult:
-    """Return the refusal for a fact that could not be gathered."""
+    """Return the refusal for the check `name`, which could not be completed because of `error`."""
     return refused(name, problem_of(error).code, str(error), "", type(error))
 
 

@@ -23,7 +23,7 @@ class Clock:
         return max(0, deadline_ns - self()) / 1e9
 
     def to_monotonic(self, time_ns: int) -> int:
-        """Convert a reading to CLOCK_MONOTONIC, so that other processes can compare it with theirs."""
+        """Convert a time (ns) of this clock to CLOCK_MONOTONIC, which other processes can compare with their own."""
         return time.monotonic_ns() - (self() - time_ns)
 
 

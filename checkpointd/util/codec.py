@@ -66,7 +66,7 @@ class CodecError(ValueError):
         return f"{self.path or 'the document'} {self.problem}"
 
     def within(self, name: object) -> CodecError:
-        """Return this error as one of the enclosing object. `name` may come from a hostile peer."""
+        """Return this error with the field `name` prepended to its path. `name` may come from a hostile peer."""
         outer = one_line(str(name), 64)
         return CodecError(self.problem, f"{outer}.{self.path}" if self.path else outer)
 
@@ -130,7 +130,10 @@ PRINTABLE: Final = Require(str.isprintable, "contains a non-printable character"
 
 @dataclass(frozen=True, slots=True)
 class FreeText:
-    """Text of any origin. Encoding reduces it to one_line(), and decoding accepts nothing longer or non-printable."""
+    """Marks a string field as untrusted text.
+
+    Encoding cuts it to one printable line of at most `limit` characters, and decoding rejects anything else.
+    """
 
     limit: int
 
@@ -141,7 +144,10 @@ class FreeText:
 
 @dataclass(frozen=True, slots=True)
 class EncodedAs:
-    """Represents the value by one of the type `annotation`. `unpack` raises ValueError if its argument is invalid."""
+    """Marks a field that is encoded as another type, `annotation`.
+
+    `pack` converts the value to that type. `unpack` converts it back, and raises ValueError if its argument is invalid.
+    """
 
     annotation: Any
     pack: Callable[[Any], Any]
@@ -179,12 +185,12 @@ def loads(cls: type[T], text: bytes | str, *, lenient: bool = False) -> T: ...
 @overload
 def loads(cls: Any, text: bytes | str, *, lenient: bool = False) -> Any: ...
 def loads(cls: Any, text: bytes | str, *, lenient: bool = False) -> Any:
-    """parse() and decode() a JSON document. Raises CodecError."""
+    """Parse a JSON document, and return the instance of `cls` that it represents. See decode(). Raises CodecError."""
     return decode(cls, parse(text), lenient=lenient)
 
 
 def load_if_valid(cls: type[T], path: Path, *, lenient: bool = False) -> T | None:
-    """Return loads() of a file. None: it is missing, unreadable or damaged."""
+    """Return the instance of `cls` that a JSON file contains; None: the file is missing, unreadable or damaged."""
     try:
         return loads(cls, path.read_bytes(), lenient=lenient)
     except (OSError, CodecError):

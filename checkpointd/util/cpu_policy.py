@@ -53,7 +53,7 @@ _ANY: Final = "x" * 32  # a mask that changes no bit
 
 @dataclass(frozen=True, slots=True)
 class CpuPolicy:
-    """The CPU that a guest sees, or the most that a host can offer. Empty: unknown."""
+    """The CPUID features and limits of a guest's CPU, or the most that a host can offer. Empty: they are unknown."""
 
     features: tuple[int, ...] = ()  # the registers of WORDS
     leaves: tuple[int, ...] = ()  # those of LIMITS
@@ -81,7 +81,7 @@ class CpuPolicy:
         return not self.missing_on(host) and all(map(operator.le, self.leaves, host.leaves))
 
     def missing_on(self, host: CpuPolicy) -> dict[Register, int]:
-        """Return the bits of each register that this CPU has, and that are not safe to use on `host`."""
+        """Return the feature bits of this CPU that a guest could not safely use on `host`, by CPUID register."""
         pairs = dict(zip(WORDS, zip_longest(self.features, host.features, fillvalue=0), strict=False))
         shared, shared_caps = (_IMMUNITIES, _IMMUNITY_CAPS) if self.model == host.model != 0 else ({}, 0)
         if self.arch_caps & ~(host.arch_caps | _HARMLESS_CAPS | shared_caps):  # masks can only hide the entire MSR
@@ -95,8 +95,10 @@ class CpuPolicy:
 
 
 def cpuid_setting(guest: CpuPolicy, hosts: Iterable[CpuPolicy], config: str) -> str:
-    """Return the setting for xl.cfg(5) with which the guest boots on each of the hosts of its vendor, and then fits all
-    others. It includes the masks in `config` (libxl's JSON), and may be wrapped at any space.
+    """Return the `cpuid` line for xl.cfg(5) that lets a guest boot on any of `hosts`, and fail over to any other.
+
+    Hosts of another CPU vendor are ignored. The line includes the masks in `config` (libxl's JSON), and may be wrapped
+    at any space.
 
     Xen itself removes the features and the XSAVE components that depend on a masked feature.
     """

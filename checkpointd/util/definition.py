@@ -12,7 +12,10 @@ from checkpointd.util.domain_info import DomainInfo
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Edit:
-    """The operator's input: a file for a Xen guest, or the options of `checkpointd guest`. None: not given."""
+    """The change that an operator requests: a new xl file for a Xen guest, or settings of an embedded one.
+
+    None: not given.
+    """
 
     xl_config: str | None = None  # the content of the file, in the format of xl.cfg(5)
     memory: int | None = None  # bytes
@@ -23,7 +26,7 @@ class Edit:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """The result of an Edit."""
+    """A guest's definition after an Edit, and how it differs from the present one."""
 
     info: DomainInfo  # enough to boot the guest, and to check a standby for it
     differences: tuple[str, ...]  # from the present definition, such as "memory: 1GiB -> 2GiB"; empty: none

@@ -54,14 +54,14 @@ class DiskLineage:
 
 
 class ArbiterKind(StrEnum):
-    """What decides the terms of a guest (ha/term.py). The terms of different arbiters are unrelated."""
+    """Which arbiter decides a guest's owner and terms (ha/term.py). The terms of different arbiters are unrelated."""
 
     PAIR = "pair"  # its two daemons, by a fence or a handover
     CLUSTER = "cluster"  # the agents, by a compare-and-swap in etcd
 
 
 class DomainState(StrEnum):
-    """A guest's domain on one host. A replica's paused domain does not count."""
+    """The state of a guest's domain on one host. The paused domain of a replica counts as absent."""
 
     ABSENT = "absent"
     RUNNING = "running"  # also while it is suspended for a checkpoint
@@ -139,8 +139,9 @@ class DomainInfo:
 
     @property
     def restore_config(self) -> str:
-        """The argument of Hypervisor.check_can_restore(), in JSON: libxl's configuration, or all of this description
-        for an embedded guest.
+        """The JSON from which a host checks whether it can restore the guest (Hypervisor.check_can_restore()).
+
+        That is libxl's configuration, or this entire description for an embedded guest.
         """
         return codec.dumps(self).decode() if self.hypervisor == "embedded" else str(self.config.get("xl", ""))
 
@@ -158,7 +159,7 @@ class DomainInfo:
 
     @property
     def is_virtio(self) -> bool:
-        """Whether the guest has checkpointd's device model."""
+        """Whether this is a virtio guest, which is recognized by its device model, qemu-checkpointd."""
         return "/qemu-checkpointd" in str(self.config.get("xl", ""))
 
     @property
@@ -168,12 +169,15 @@ class DomainInfo:
 
     @property
     def cpu(self) -> CpuPolicy:
-        """The CPU of the running domain. It is unknown without Hypervisor.with_requirements()."""
+        """The CPU features of the running domain. Empty unless Hypervisor.with_requirements() has added them."""
         return CpuPolicy.parse(str(self.config.get("cpu", "")))
 
     @property
     def host_cpu(self) -> CpuPolicy:
-        """What the domain's host offers, likewise."""
+        """The CPU features that the domain's host offers.
+
+        Empty unless Hypervisor.with_requirements() has added them.
+        """
         return CpuPolicy.parse(str(self.config.get("host_cpu", "")))
 
     @property
@@ -183,7 +187,7 @@ class DomainInfo:
 
     @property
     def needs_same_series(self) -> bool:
-        """Whether a later release series than `emulator` would give the guest another machine type."""
+        """Whether a restore needs the same QEMU release series, because a later one changes the machine type."""
         return bool(self.config.get("same_series"))
 
     def requiring(
@@ -200,7 +204,7 @@ class DomainInfo:
         return replace(self, config=kept | {key: str(value) for key, value in new.items() if value is not None})
 
     def for_boot(self) -> DomainInfo:
-        """Return this description without what only the restore of its domain needs. A new one gets the host's CPU."""
+        """Return this description without the CPU and QEMU requirements, which apply to a restore but not to a boot."""
         return self.requiring(None, None)
 
     @property
@@ -210,7 +214,7 @@ class DomainInfo:
 
     @property
     def p2m_problem(self) -> Problem | None:
-        """Reports a p2m that is too large to allocate bitmaps and images for.
+        """The problem of a guest whose p2m is too large to allocate bitmaps and images for; None: it is not.
 
         A guest can map a page at any frame number with one hypercall (XENMEM_add_to_physmap), and Xen never lowers the
         highest frame number again. Check this before anything is sized by `nr_pfns`.
@@ -241,5 +245,5 @@ def identity_of(info: DomainInfo) -> str:
 
 
 def domain_identity(host: HostIdentity, domid: int) -> str:
-    """Return the identity_of() a domain that is still being created."""
+    """Return the unique name of the domain `domid` on `host`, as identity_of() does, before it has a DomainInfo."""
     return f"{host.boot_id} {host.pid} {host.start_time} {domid}"

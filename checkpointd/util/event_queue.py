@@ -55,7 +55,7 @@ class EventQueue(Generic[T]):
         self._build_poll_set()
 
     def unwatch(self, fd: int) -> None:
-        """Undo watch(), if it was called. A callback may do this for any descriptor."""
+        """Stop watching `fd`, if it is watched. A callback may call this for any descriptor."""
         self._callbacks.pop(fd, None)
         self._build_poll_set()
 

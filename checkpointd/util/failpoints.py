@@ -98,7 +98,7 @@ def arm(spec: str) -> None:
 
 
 def armed() -> list[Rule]:
-    """Return the rules in force. Status shows them, because an armed process is not safe."""
+    """Return the active fault injection rules. The status shows them, because a process with any is not safe."""
     return list(_rules)
 
 

@@ -21,7 +21,7 @@ class Resource(StrEnum):
 
 
 class Condition(StrEnum):
-    """From the worst to the best."""
+    """Whether a resource of a host works. The members are ordered from the worst to the best."""
 
     FAILED = "failed"
     UNKNOWN = "unknown"  # never counts as healthy, and never moves a guest
@@ -31,20 +31,21 @@ class Condition(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """What is known about one resource."""
+    """The latest test result for one resource of a host, such as its storage: its condition, and any problem."""
 
     condition: Condition = Condition.UNKNOWN  # `ok`, `failed`, or `unknown` without a recent result
     problem: Problem | None = None  # why it has failed, or why it cannot be tested; with `ok`, a warning
 
     @classmethod
     def of(cls, problem: Problem | None) -> Evidence:
-        """Return the result of a completed test that has found this problem, or none."""
+        """Return the evidence from a completed test: failed with `problem`, or ok if that is None."""
         return cls(Condition.FAILED, problem) if problem else OK
 
     @classmethod
     def worst(cls, results: Iterable[Evidence]) -> Evidence:
-        """Return the evidence about a resource that needs all of these parts. One without parts is ok. Of several parts
-        in the worst condition, the first is returned.
+        """Return the worst of several results, for a resource that needs all of its parts to work.
+
+        Of equally bad ones, the first is returned. Without any result, the resource is ok.
         """
         return min(results, key=lambda each: _RANKS[each.condition], default=OK)
 
@@ -58,7 +59,7 @@ class Evidence:
 
     @property
     def warning(self) -> Problem | None:
-        """A risk of a resource that works. It affects no decision."""
+        """The problem that is reported for a resource that still works, if any. It affects no decision."""
         return self.problem if self.ok else None
 
 
@@ -79,7 +80,10 @@ class Fault:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Fitness:
-    """One host with respect to one guest. It can be neither `ok` nor have a `failure`: then evidence is missing."""
+    """The evidence for each resource that one host needs to run one guest.
+
+    If it is not `ok` and has no `failure`, the condition of some resource is unknown.
+    """
 
     storage: Evidence = UNKNOWN  # the guest's volumes
     state_directory: Evidence = UNKNOWN  # that directory, and the others to which a change of the owner writes

@@ -12,8 +12,10 @@ from checkpointd.util.fs import open_fd
 
 
 class HighWaterMark(NamedTuple):
-    """A lower bound of a state file's sequence number. It is written after that file is durable, and need not be
-    synced: a mark that is too low or damaged never invalidates the file.
+    """A file with the highest sequence number that a state file has reached. A lower number there shows a rollback.
+
+    The mark is written after the state file is durable. It need not be synced, because a mark that is too low or
+    damaged never invalidates the state file.
     """
 
     path: Path

@@ -47,8 +47,9 @@ class JobQueue(Generic[Event_contra]):
         self._thread.submit(self._run_next)
 
     def run_inline(self, job: Callable[[], Result]) -> Result | None:
-        """Run `job` on the calling thread, while no other one can run, and return its event instead of queuing it.
-        None: it was skipped, or its exception is queued.
+        """Run `job` on the calling thread, and return its event instead of queuing it. No other job may be running.
+
+        Returns None if the job was skipped after an earlier failure, or if it has raised. Its exception is then queued.
         """
         try:
             return None if self._failed else job()

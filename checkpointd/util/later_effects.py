@@ -1,6 +1,7 @@
-"""What continues after a command has failed. The command reports that with its error, and has no other later effect.
+"""Lets a command that fails report what still continues in the background, such as a switchover that it has begun.
 
-Each effect is a note of the exception (PEP 678), so an interrupt carries it too.
+A command has no later effect that it does not report. Each is a note of the exception (PEP 678), so that an interrupt
+carries it too.
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def continuing(effect: str, *, unless: tuple[type[BaseException], ...] = ()) -> Iterator[None]:
-    """Add the sentence `effect` to an exception from the block. `unless`: those after which nothing continues."""
+    """Add the sentence `effect`, which describes what continues, as a note to any exception from the `with` block.
+
+    `unless`: the types of exceptions after which nothing continues.
+    """
     try:
         yield
     except BaseException as error:
@@ -21,5 +25,5 @@ def continuing(effect: str, *, unless: tuple[type[BaseException], ...] = ()) -> 
 
 
 def later_effects(error: BaseException | None) -> list[str]:
-    """Return the sentences of an exception and of its causes, innermost first."""
+    """Return the notes that continuing() has added to an exception and to its causes, innermost first."""
     return [*later_effects(error.__cause__), *getattr(error, "__notes__", ())] if error else []

@@ -17,7 +17,10 @@ _PLACEHOLDER = re.compile(r"(`checkpointd [a-z ]+ )GUEST\b")
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A reason or a fault. Code compares `code` and never the texts. "No problem" is None."""
+    """A fault or a reason that is reported to the operator: a code, a message and a hint.
+
+    Programs compare `code`, and never the texts. The absence of a problem is None.
+    """
 
     code: ProblemCode  # such as "split-brain"; only those in docs/reference/compatibility.md are stable
     message: str  # complete sentences: what happened, and its consequence

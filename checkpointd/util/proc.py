@@ -186,7 +186,10 @@ def kill(identity: HostIdentity, number: int = signal.SIGKILL) -> None:
 
 
 def kill_and_wait(identity: HostIdentity, timeout: float, grace: float = 0.0) -> bool:
-    """Give a process `grace` s to exit, then kill it. Returns whether it has exited `timeout` s after that."""
+    """Give a process `grace` s to exit, and then kill it.
+
+    Wait up to `timeout` s more, and return whether it has exited.
+    """
     with closing(ProcessWatch(identity)) as watch:
         if watch.gone(grace):
             return True

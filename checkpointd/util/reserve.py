@@ -30,7 +30,7 @@ def spares(root: Path) -> list[Path]:
 
 
 def refill(root: Path, count: int) -> None:
-    """Create the missing ones of `count` spare files, unless another process is doing so. Raises OSError."""
+    """Create spare files below `root` until there are `count`, unless another process is doing so. Raises OSError."""
     directory = root / DIRECTORY
     directory.mkdir(mode=0o700, exist_ok=True)
     with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as lock, suppress(BlockingIOError):
@@ -42,7 +42,7 @@ def refill(root: Path, count: int) -> None:
 
 
 def make_directory(directory: Path) -> None:
-    """Like make_private_directory(), but delete spare files while there is no space for it. Raises OSError."""
+    """Create a private directory and its parents. While there is no space, delete spare files. Raises OSError."""
     for spare in _spares_for(directory):
         try:
             return make_private_directory(directory)
@@ -58,8 +58,9 @@ def _spares_for(path: Path) -> list[Path]:
 
 
 def supply(path: Path) -> Iterator[Path]:
-    """Move one spare file after another to `path`, and yield its old name. Each move frees the space of the previous
-    file, for content that is larger than one of them.
+    """At each iteration, rename a spare file to `path` and yield its old name, so that a write can be retried.
+
+    Each rename frees the space of the previous file, for content that is larger than one spare file.
     """
     for spare in _spares_for(path):
         try:

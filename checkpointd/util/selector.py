@@ -12,7 +12,7 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Identified(Protocol):
-    """A domain, record or status of a guest. An attribute `domid` is optional."""
+    """Any object that names a guest, such as a domain, a record or a status. It may also have a `domid`."""
 
     @property
     def name(self) -> str: ...

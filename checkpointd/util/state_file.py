@@ -41,7 +41,10 @@ def dumps(value: object) -> bytes:
 
 
 def loads(cls: type[T], data: bytes, source: Path | str, *, lenient: bool = False) -> T:
-    """The inverse of dumps(). `source` names the file in an error. Raises NewerStateError and codec.CodecError."""
+    """Decode the content of a state file as `cls`.
+
+    `source` names it in errors. Raises NewerStateError and CodecError.
+    """
     check(data, source)
     members = codec.decode(dict[str, object], codec.parse(data))
     version = codec.decode(int, members.pop(_MEMBER, 0))
@@ -59,7 +62,10 @@ def check(data: bytes, source: Path | str) -> None:
 
 
 def check_files(paths: Iterable[Path]) -> None:
-    """check() files before they are replaced or removed. I/O errors are left to the caller's own access."""
+    """Raise NewerStateError if a newer release has written any of these files. Call this before changing them.
+
+    I/O errors are ignored, because the caller's own access reports them.
+    """
     for path in paths:
         with suppress(OSError), path.open("rb", buffering=0) as file:
             check(file.read(_PREFIX_BYTES), path)

@@ -36,13 +36,14 @@ class JobThread:
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller is one of the jobs."""
+        """Whether the caller is running on this thread."""
         return threading.current_thread() is self._thread
 
     def submit(self, job: Callable[[], object]) -> None:
         """Run `job` after all earlier ones, and keep the thread until close().
 
-        Raises RuntimeError after close(), or if no thread can be created. In that case the job precedes the next one.
+        Raises RuntimeError after close(), or if no thread can be created. In the latter case the job stays queued, and
+        runs before the next one.
         """
         with self._changed:
             if self._closed:
@@ -60,7 +61,10 @@ class JobThread:
         return result.result(timeout)
 
     def start(self, job: Callable[[], object]) -> bool:
-        """Run `job`, and then end the thread. Return False if the thread is running, or cannot be created."""
+        """Run `job` in the background, on a thread that then ends.
+
+        Return False if one is running, or none can be created.
+        """
         with self._changed:
             if self.running:
                 return False
@@ -106,7 +110,10 @@ class JobThread:
 
 
 class Poller:
-    """Calls `poll`, which returns the seconds until its next call, from start() until stop()."""
+    """A thread that calls `poll` repeatedly, from start() until stop().
+
+    `poll` returns the seconds until its next call.
+    """
 
     def __init__(
         self,
@@ -123,15 +130,18 @@ class Poller:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
-        """Begin the first call. Raises RuntimeError if no thread can be created."""
+        """Start the thread, which calls `poll` at once. Raises RuntimeError if no thread can be created."""
         self._thread.start()
 
     def wake(self) -> None:
-        """Have a call begin as soon as possible. Several wake-ups during one call cause one more. Thread-safe."""
+        """Make the thread call `poll` as soon as possible.
+
+        Several wake-ups during one call cause one more. Thread-safe.
+        """
         self._due.set()
 
     def stop(self, timeout: float = 0) -> None:
-        """Begin no further call, and wait at most `timeout` s for the end of the thread."""
+        """Stop polling after the current call, and wait at most `timeout` s for the end of the thread."""
         self._stopped = True
         self._due.set()
         if timeout and self._thread.is_alive():
@@ -146,7 +156,7 @@ class Poller:
 
 
 def _guarded(call: Callable[[], Result], on_error: Callable[[BaseException], None] | None = None) -> Result | None:
-    """Return the result of `call`. None: it has raised."""
+    """Return the result of `call`. If it raises, pass the exception to `on_error` or else log it, and return None."""
     try:
         return call()
     except BaseException as error:
