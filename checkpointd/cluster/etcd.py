@@ -154,12 +154,12 @@ def unmodified(key: str, revision: int) -> Clause:
 
 
 def get(key: str, **options: int) -> Clause:
-    """A linearizable read. `options` are fields of etcd's RangeRequest."""
+    """The operation that reads `key` linearizably, or all keys below a final slash. `options`: etcd's RangeRequest."""
     return {"request_range": {**_keys(key), **options}}
 
 
 def put(key: str, value: bytes, **options: str | bool) -> Clause:
-    """`options` are fields of etcd's PutRequest."""
+    """The operation that writes `value` to `key`. `options` are fields of etcd's PutRequest."""
     return {"request_put": {**_keys(key), "value": _base64(value), **options}}
 
 
@@ -169,7 +169,7 @@ def delete(key: str) -> Clause:
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """The result of a get()."""
+    """The keys and values that one get() operation of a transaction has read."""
 
     values: Mapping[str, bytes]
     count: int  # of the selected keys, before any filter by revision
@@ -278,7 +278,7 @@ class Endpoint:
             raise self._classify(error) from error
 
     def renew_lease(self, lease: str | None, seconds: int) -> str:
-        """See EtcdClient.renew_lease()."""
+        """Renew `lease` and return it. If it is None or has expired, return a new one that lasts `seconds`."""
 
         def post(path: str, **request: object) -> Any:
             return self._client.post(self._client.get_url(path), json=request)
@@ -457,7 +457,9 @@ class EtcdClient(Closing):
             raise EtcdError(_problem({member.url: failure})) from failure
 
     def _attempts(self, failures: Mapping[str, EndpointError]) -> Iterator[tuple[int, Endpoint]]:
-        """Yield each member with its index, and then one that was too slow again, with a longer timeout."""
+        """Yield the members to try in one round, with their indexes. If one was merely too slow, and none has reported
+        a lost quorum, yield it once more with a longer timeout. The caller adds to `failures` meanwhile.
+        """
         members = list(enumerate(self._members))
         first = self._first
         members = members[first:] + members[:first]
@@ -469,7 +471,7 @@ class EtcdClient(Closing):
                     return
 
     def health(self, cluster_id: str) -> tuple[MemberHealth, ...]:
-        """Query all members concurrently. Raises nothing."""
+        """Query all members concurrently, and return whether each works and has this cluster ID. Raises nothing."""
 
         def check(member: Endpoint) -> MemberHealth:
             try:

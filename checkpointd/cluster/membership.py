@@ -46,7 +46,7 @@ def directory_of(state_dir: Path) -> Path:
 @codec.serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:
-    """What `cluster join` has stored."""
+    """A host's identity in its cluster and the addresses of etcd, as `cluster join` has stored them."""
 
     state_dir: Path  # not stored
     host: HostId  # this host
@@ -90,7 +90,9 @@ class Membership:
         raise UsageError("This host is not a member of a cluster. Run `checkpointd cluster join BUNDLE` first.")
 
     def mark_loaded(self, run_dir: Path) -> None:
-        """Record which version of the file the agent has read. After an error, `cluster join` merely restarts it."""
+        """Record in the run directory which version of the membership file the agent has read. An error is ignored,
+        because `cluster join` then merely restarts the agent.
+        """
         with suppress(OSError):
             atomic.put(run_dir, _LOADED, self._version())
 
@@ -119,7 +121,7 @@ class Membership:
         )
 
     def removed_hosts(self) -> set[HostId]:
-        """Return the hosts from record_removal(); none after an error, because etcd and other hosts list them too."""
+        """Return the IDs that record_removal() has stored. After an error the set is empty: etcd lists them too."""
         with suppress(OSError):
             return set(os.listdir(self.directory / _REMOVED))
         return set()

@@ -18,7 +18,7 @@ NO_SPARE_QUORUM: Final = "no-spare-quorum"
 
 
 class HostMembers(NamedTuple):
-    """A host's name, and its HostReport.etcd_members and addresses."""
+    """One host's evidence about etcd: its name, its reports of the members, and its own IP addresses."""
 
     name: str
     members: Mapping[str, MemberReport]
@@ -61,7 +61,9 @@ def obstacle_after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, 
 
 
 def _after_loss_of_routes(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
-    """Like _after_loss(), but `survivor` also loses the connections for which `lost` is a proxy or a router."""
+    """Return why `survivor` could not write to etcd once it also loses the connections for which `lost` is a proxy or a
+    router, and the remedy; None: it could.
+    """
     gone = set(lost.addresses).difference(survivor.addresses)  # one that both have is private to each
 
     def are_lost(routes: Sequence[Route]) -> bool:

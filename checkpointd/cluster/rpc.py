@@ -58,7 +58,7 @@ _FAILURES: Final = {
 
 
 class _ClusterKeys:
-    """The keys that may call: a KeySource for the authenticator."""
+    """The public keys of the hosts that may call this agent, as a KeySource for the authenticator."""
 
     def __init__(self, keys: frozenset[bytes]) -> None:
         self.keys = keys
@@ -111,8 +111,8 @@ class RpcServer(Closing):
             self._stack = stack.pop_all()
 
     def listen(self, addresses: Sequence[str], port: int) -> None:
-        """Listen there instead of at any earlier addresses, whose connections are closed. An absent IP address is
-        served once it appears. Idempotent. Raises WireError, and then listens nowhere. Not thread-safe.
+        """Listen at `addresses` and `port`, and close any earlier listener with its connections. An absent IP address
+        is served once it appears. Idempotent. Raises WireError, and then listens nowhere. Not thread-safe.
         """
         if self._bound == (addresses, port):
             return
@@ -250,8 +250,9 @@ class RpcClient(Closing):
         self._calls = 0  # in progress
 
     def call(self, host: Host, request: Request[Reply], timeout: float | None = None) -> Reply:
-        """Return the result. Raises the handler's CheckpointdError, or ClusterError if the agent is
-        unreachable or has not replied in time. `timeout`, in seconds, replaces that of the request.
+        """Send a request to a host's agent, and return the result. Raises the handler's CheckpointdError, or
+        ClusterError if the agent is unreachable or has not replied in time. `timeout`, in seconds, replaces that of the
+        request.
         """
         (result,) = self.call_all([host], request, timeout).values()
         if isinstance(result, CheckpointdError):
@@ -300,9 +301,7 @@ class RpcClient(Closing):
     def _exchange(
         self, request: Request[Any], pending: dict[_Connection, Host], results: dict[HostId, Any], deadline: float
     ) -> bool:
-        """Wait for an event, and move the finished calls to `results`. Return False at the deadline, or after
-        close().
-        """
+        """Wait for a socket event, and move finished calls to `results`. Return False at the deadline or on close()."""
         poller = zmq.Poller()
         poller.register(self._interrupt.fd, zmq.POLLIN)
         for connection in pending:
@@ -327,7 +326,9 @@ class RpcClient(Closing):
         return bool(ready) and not self._closed
 
     def _on_probe_reply(self, connection: _Connection, pending: dict[_Connection, Host]) -> None:
-        """Select this link for the request, unless the reply belongs to an earlier call."""
+        """Choose the link whose probe was answered for the request, and release the host's other connections. A reply
+        to the probe of an earlier call is ignored.
+        """
         connection.probes -= 1
         if connection.probes or connection.request is None:
             return

@@ -109,9 +109,7 @@ def _frozen(key: str, values: Mapping[str, bytes]) -> Problem | None:
 
 
 def decode_state(values: Mapping[str, bytes]) -> ClusterState:
-    """Return the state that etcd's `values` represent. A value that cannot be decoded affects only its host or
-    guest.
-    """
+    """Decode etcd's keys and `values` into a ClusterState. An invalid value affects only its host or guest."""
     hosts = [host for key in sorted(values) if key.startswith(HOSTS) and (host := decode(Host, key, values))]
     guests, frozen_guests = {}, {}
     for uuid in sorted({key.removeprefix(GUESTS).partition("/")[0] for key in values if key.startswith(GUESTS)}):
@@ -135,7 +133,9 @@ def decode_state(values: Mapping[str, bytes]) -> ClusterState:
 
 
 def updated(raw: bytes, old: object, new: object) -> bytes:
-    """Encode `new`, with those fields of `raw` that a newer release has written. `old` is the decoded `raw`."""
+    """Encode `new` as the replacement of the stored value `raw`, whose decoded form is `old`. Fields of `raw` that only
+    a newer release defines are preserved.
+    """
 
     def merge(stored: Any, known: Any, changed: Any) -> Any:
         if not all(isinstance(each, dict) for each in (stored, known, changed)):
@@ -155,7 +155,7 @@ class Snapshot:
     values: Mapping[str, bytes]
 
     def __post_init__(self) -> None:
-        """Raises EtcdError for the content of a newer release, so that nothing is decided or written on its basis."""
+        """Raise EtcdError if a newer release has written etcd's content, so that this one does not act on it."""
         try:
             state_file.check(self.values.get(IDENTITY, b""), "The content of etcd")
         except state_file.NewerStateError as error:
@@ -215,7 +215,7 @@ def read_copy(membership: Membership) -> ClusterState | None:
 
 
 class ClusterStore(Closing):
-    """A member's access to etcd. Thread-safe. `patience` and `timeout` are those of EtcdClient.
+    """Reads and writes the cluster's values in etcd for this host. Thread-safe. `patience`, `timeout`: see EtcdClient.
 
     Methods that use etcd raise EtcdError. A write that has raised it may still be applied later.
     """
@@ -223,7 +223,7 @@ class ClusterStore(Closing):
     def __init__(
         self, membership: Membership, *, patience: float = 0.0, timeout: float = etcd.TIMEOUT, saves_copy: bool = True
     ) -> None:
-        """`saves_copy`: whether read() updates the copy on disk, and repeats removals that etcd has lost."""
+        """With `saves_copy`, read() also updates the copy on disk, and repeats removals of hosts that etcd has lost."""
         self.membership = membership
         self._saves_copy = saves_copy
         self.client = EtcdClient(membership.endpoints, membership.directory, patience=patience, timeout=timeout)
@@ -236,7 +236,7 @@ class ClusterStore(Closing):
         self.client.close()
 
     def health(self) -> tuple[MemberHealth, ...]:
-        """Query all members concurrently. Raises nothing."""
+        """Query all members of etcd concurrently, and return the health of each. Raises nothing."""
         return self.client.health(self.membership.cluster_id)
 
     def cached(self) -> ClusterState | None:
@@ -273,7 +273,9 @@ class ClusterStore(Closing):
             return self._state
 
     def probe(self) -> tuple[ClusterState | None, Problem | None]:
-        """Return the result of read(), or None if that fails, and why etcd accepts no write. Raises nothing."""
+        """Read etcd, and test that it accepts writes. Return the state, or None if the read fails, and the reason why
+        etcd accepts no write, if any. Raises nothing.
+        """
         try:
             return self.read(as_write=True), None
         except EtcdError as error:
@@ -289,7 +291,7 @@ class ClusterStore(Closing):
 
     def swap_heartbeat(self, old: bytes | None, new: bytes, lease: str | None) -> bytes | None:
         """Replace this host's heartbeat if it equals `old`, unless the host was removed. Return the value that is now
-        in etcd. etcd deletes it when `lease` expires; None: the lease of `old`.
+        in etcd. etcd deletes the heartbeat when `lease` expires. If that is None, the present lease is kept.
         """
         host = self.membership.host
         key = HEARTBEATS + host
@@ -346,12 +348,12 @@ class ClusterStore(Closing):
         return found
 
     def force_stops(self, uuids: Sequence[str], lease: str) -> None:
-        """Add guests to ClusterState.forced_stops, until `lease` expires."""
+        """Store in etcd that the owners may destroy these guests, for `stop --force`. That expires with `lease`."""
         for uuid in uuids:  # etcd limits the operations of one transaction
             self._write((), [etcd.put(FORCED_STOPS + uuid, b"", lease=lease)])
 
     def end_forced_stops(self, uuids: Sequence[str]) -> None:
-        """Remove guests from ClusterState.forced_stops."""
+        """Withdraw the permission to destroy these guests that force_stops() has stored in etcd."""
         for uuid in uuids:
             self._write((), [etcd.delete(FORCED_STOPS + uuid)])
 
@@ -367,7 +369,7 @@ class ClusterStore(Closing):
         return write(self.client, self.membership.cluster_id, conditions, changes, otherwise)
 
     def _replace(self, key: str, old: T, new: T, conditions: Sequence[Clause] = (), also: Sequence[Clause] = ()) -> T:
-        """Compare and swap, with the further changes `also`, and return the value that is now in etcd."""
+        """Set `key` to `new` and apply `also`, if it equals `old` and `conditions` hold. Return its value in etcd."""
         raw = self._as_stored(key, old)
         while True:
             change = etcd.put(key, updated(raw, old, new))
@@ -383,12 +385,14 @@ class ClusterStore(Closing):
             raw = values[key]  # the same value, as another release encodes it
 
     def _as_stored(self, key: str, value: object) -> bytes:
-        """Encode `value` for a comparison: as it was last read, because another release may have written it."""
+        """Return the bytes with which to compare `key` in a transaction: those last read if they decode to `value`,
+        because another release may encode it differently; otherwise this release's encoding.
+        """
         known = self._snapshot.values if self._snapshot else {}
         return known[key] if decode(type(value), key, known) == value else codec.dumps(value)
 
     def _refusal(self, uuid: str) -> Problem:
-        """Return why a condition of a write for this guest was false."""
+        """Read etcd, and return why it has refused a write for this guest: a freeze, or a host that was removed."""
         state = self.read()
         return (
             state.frozen
@@ -425,7 +429,9 @@ class ClusterStore(Closing):
 
 
 def restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
-    """Return why a host that has pinned this cluster ID may not use the snapshot, or None."""
+    """Return a problem if the snapshot shows that etcd was restored or emptied, without a `cluster rebuild` since.
+    `pinned` is the cluster ID of etcd that this host has stored.
+    """
     identity = snapshot.identity
     if identity and identity.cluster_id == snapshot.cluster_id:
         trusted = pinned in (identity.cluster_id, *identity.predecessors)
@@ -440,7 +446,7 @@ def restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
 
 
 def foreign_problem(snapshot: Snapshot, membership: Membership) -> Problem | None:
-    """Return a problem if the snapshot is of another cluster than this host."""
+    """Return a problem if the snapshot belongs to another checkpointd cluster than the one this host has joined."""
     identity = snapshot.identity
     if identity is None or identity.cluster_uuid == membership.cluster_uuid:
         return None

@@ -149,31 +149,33 @@ class GuestSummary:
 
     @property
     def remaining_bytes(self) -> int | None:
-        """What is left of the sync to its standby, or else to its learner. None: there is none, or it is not known."""
+        """The bytes left to sync to the guest's standby, or else to its learner; None: there is no sync, or unknown."""
         if self.primary and self.primary.sync:
             return self.primary.sync.remaining_bytes
         return self.learner.remaining_bytes if self.learner else None
 
     @property
     def activity(self) -> str:
-        """What a command that waits for the guest shows as its progress."""
+        """The sentence that a command shows as its progress while it waits for the guest."""
         if self.learner and (self.detail is None or self.state is GuestState.STOPPED):
             return self.learner.note
         return self.detail.message if self.detail else f"It is {self.state}."
 
     @property
     def awaits_reboot(self) -> bool:
-        """Whether it gets no standby for now, because the best host has announced its reboot."""
+        """Whether the guest has no standby because its owner waits for the best host to return, as from a reboot."""
         return self.detail is not None and self.detail.code == "awaiting-host"
 
     @property
     def needs_only_spare_quorum(self) -> bool:
-        """Whether it would be protected if etcd survived the loss of either host. No agent can repair that."""
+        """Whether the guest is unprotected only because etcd would not survive the loss of its owner or standby."""
         return self.detail is not None and self.detail.code == NO_SPARE_QUORUM
 
     @property
     def can_move(self) -> bool:
-        """Whether a switchover may begin. One resolves a changed volume path or another fault of the owner's host."""
+        """Whether a switchover may begin: the guest is protected, or lacks only a spare quorum, or has a fault on its
+        owner that the move would resolve, such as a changed volume path.
+        """
         if (primary := self.primary) and primary.state is PrimaryState.PROTECTED and not primary.fitness.ok:
             return not primary.peer_fitness.failure  # the secondary checks the rest
         if self.state is GuestState.PROTECTED or self.needs_only_spare_quorum:  # a switchover stops no etcd member
@@ -183,7 +185,7 @@ class GuestSummary:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSummary:
-    """The cluster."""
+    """The state of etcd and of all hosts and guests of the cluster, for `status` and the metrics."""
 
     etcd: EtcdSummary
     frozen: Problem | None  # why no ownership may change
@@ -268,7 +270,9 @@ def _has_heartbeats(state: ClusterState, etcd: EtcdSummary) -> bool:
 
 
 def _host_problem(name: str, report: HostReport | None, alive: str | None) -> Problem | None:
-    """Return HostSummary.problem. `alive`: the result of evidence_of_life()."""
+    """Return why a host that is up sends no report, or could not take part in a failover. `alive` is the result of
+    evidence_of_life().
+    """
     if report:
         problem = report.problem or report.secondary_problem
         return problem and on_host(name, problem)
@@ -277,12 +281,14 @@ def _host_problem(name: str, report: HostReport | None, alive: str | None) -> Pr
 
 
 def on_host(name: str, problem: Problem) -> Problem:
-    """Return a problem that one host has reported, for a reader on any host."""
+    """Return `problem` with the name of the host that has reported it in front of its message."""
     return replace(problem, message=f"On {name}: {problem.message}")
 
 
 def lag_ns(state: GuestState, primary: PrimaryStatus | None, replica: ReplicaStatus | None) -> int | None:
-    """Return the work that a failover would lose. None: it is not possible, or would promote the secondary VM."""
+    """Return the age of the last epoch, which is the work that a failover would lose. Return None if the guest is not
+    protected, or a failover would promote the secondary VM.
+    """
     if replica:
         promotes_vm = replica.copy_to_promote == "secondary-vm"
     else:
@@ -300,7 +306,9 @@ def newest_record(uuid: str, record: TermRecord, reports: Mapping[HostId, HostRe
 def spare_quorum_of(
     owner: HostId, standby: HostId, state: ClusterState, reports: Mapping[HostId, HostReport]
 ) -> Problem | None:
-    """Return spare_quorum_problem() for two hosts. One that is not in `reports` has no evidence."""
+    """Return why either host may have no quorum in etcd after the loss of the other; None: both would have one. A host
+    that is not in `reports` counts as having no list of etcd's members.
+    """
     return spare_quorum_problem(*(HostMembers.of(host_name(state, id_), reports.get(id_)) for id_ in (owner, standby)))
 
 
@@ -334,7 +342,7 @@ def sync_progress(primary: PrimaryStatus) -> str:
 
 
 class _GuestView:
-    """One guest, as its owner and its standby report it."""
+    """Derives one guest's summary from its record and from the reports of its owner and its standby."""
 
     def __init__(
         self,
@@ -637,7 +645,7 @@ class _GuestView:
         return GuestState.PROTECTED, owner.problem  # such as a failed switchover
 
     def _failing_over(self, message: str) -> Verdict:
-        """Return the verdict for a standby that has lost the owner. A defective replica waits for an operator."""
+        """Return the verdict for a guest whose standby has lost the owner; `blocked` if the replica is defective."""
         status = self._secondary
         vm = status.secondary_vm if status and status.copy_to_promote != "disks" else None
         if status and (defect := status.suspect or (vm and vm.lost)):
@@ -661,7 +669,7 @@ class _GuestView:
         return GuestState.SWITCHING, Problem(code, message)
 
     def _obstacle(self, situation: str, host: HostId | None) -> Problem | None:
-        """Return why no compare-and-swap of `host` can end the situation; None: one can."""
+        """Return why `host` cannot change the guest's record now, or None. The message begins with `situation`."""
         if self._state.frozen:
             hint = "See `checkpointd runbook cluster-frozen`."
             return Problem("cluster-frozen", f"{situation} The cluster is frozen.", hint)

@@ -36,7 +36,7 @@ def zone_quorum_problem(
     state: ClusterState, reports: Mapping[HostId, HostReport], owner: Host, standby: Host
 ) -> Problem | None:
     """Return why a guest's owner or standby may have no quorum in etcd after the loss of another zone. None: both would
-    have one, or there are no zones. One that is not in `reports` is skipped, because the guest is not protected then.
+    have one, or there are no zones. A host without a report is skipped, because the guest is not protected then.
     """
     if not state.has_zones:
         return None

@@ -1,4 +1,4 @@
-"""Finds when the certificates expire on which this host's connections to etcd depend."""
+"""Reads the expiry dates of the certificates on which this host's connections to etcd depend."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE---
 
 
 def read_expiries(membership: Membership, timeout: float) -> dict[str, int]:
-    """Return the Unix time at which each certificate expires, by its description. One that cannot be read is omitted,
-    because requests to etcd then fail with the cause. `timeout`: s for each member. Raises ClusterError.
+    """Return the Unix time at which each certificate expires, by its description. `timeout` is in s for each etcd
+    member. An unreadable certificate is omitted, because requests to etcd then report the cause. Raises ClusterError.
     """
     directory = membership.directory
     sources: dict[str, Callable[[], str]] = {

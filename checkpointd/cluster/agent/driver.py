@@ -96,7 +96,7 @@ class AgentStatus:
 
 @dataclass(frozen=True, slots=True)
 class _EncodedReport:
-    """The report that other hosts get, prepared once per change."""
+    """The local report with its encoding and digest, which are computed once per change and sent to other hosts."""
 
     report: HostReport
     encoded: Any
@@ -105,7 +105,7 @@ class _EncodedReport:
 
 @dataclass(frozen=True, slots=True)
 class _Snapshot:
-    """The agent between two steps."""
+    """An immutable copy of the agent's state after a step, which other threads read for status, metrics and replies."""
 
     state: ClusterState
     quorum: bool = False
@@ -116,7 +116,8 @@ class _Snapshot:
 
 
 class Agent(Closing):
-    """The agent of `host`. `state`: the last known content of etcd. `record` adds an event to the history.
+    """The main loop of the agent on `host`, which polls etcd, this host and its peers, and runs the reconciler's
+    actions. `state` is the last known content of etcd, and `record` adds an event to the history.
 
     The constructor starts to serve requests, and raises WireError or KeyFileError. Fields that other threads read are
     replaced, and never modified.
@@ -229,7 +230,9 @@ class Agent(Closing):
         return summarize(snapshot.state, {**snapshot.reports, **own}, EtcdSummary(quorum=snapshot.quorum))
 
     def _current(self) -> _Snapshot:
-        """Return the snapshot. If the agent's thread or the observer hangs, it has no evidence about any host."""
+        """Return the last snapshot. If it has expired because the agent's thread or the observer hangs, return one
+        without reports, heartbeats or quorum.
+        """
         snapshot = self._snapshot
         return snapshot if self._clock() < snapshot.expires_ns else _Snapshot(replace(snapshot.state, heartbeats=()))
 
@@ -269,7 +272,7 @@ class Agent(Closing):
         self._post(fail)
 
     def _log_once(self, subject: str, error: str | None) -> None:
-        """Log an error unless it is the previous one of this subject. Each subject belongs to one thread."""
+        """Log `error` unless it equals the last one for `subject`; None resets that. A subject has one thread."""
         if error and error != self._errors.get(subject):
             log.error("%s", error)
         self._errors[subject] = error or ""
@@ -328,7 +331,7 @@ class Agent(Closing):
         return self._members if self._clock() < self._members_expire_ns else {}
 
     def _now(self) -> int:
-        """Return the reconciler's time in ns. A slower clock lengthens all its timers."""
+        """Return the reconciler's time in ns. It is divided by the timeout factor, which lengthens all its timers."""
         return self._clock() // self._factor
 
     def _step(self, observed: HostReport) -> None:
@@ -345,7 +348,9 @@ class Agent(Closing):
             self._stopping = True
 
     def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
-        """Return the actions to start now. Some have to be decided again after a new read of etcd."""
+        """Return those of `actions` that may start now. One for which needs_new_read() is true is held back until the
+        reconciler has returned it again after a new read of etcd.
+        """
         waiting: list[tuple[a.Action, int]] = []  # with the tick of each decision; an action need not be hashable
         ready = []
         for action in actions:
@@ -484,7 +489,9 @@ class Agent(Closing):
         self._members_expire_ns = self._clock() + round(member_probe.INTERVAL * 1e9) + self._validity_ns
 
     def _has_left(self) -> bool:
-        """Return whether the membership was deleted. An agent that exited on an I/O error could not report it."""
+        """Return whether this host's membership file was deleted. An unreadable file counts as present, so that the
+        agent keeps running and can report the I/O error.
+        """
         try:
             return Membership.load(self._options.state_dir) is None
         except StateError as error:
@@ -492,7 +499,9 @@ class Agent(Closing):
             return False
 
     def _exit_as_clone(self) -> None:
-        """Store the refusal, so that it outlasts the original's heartbeat. Then raise ClusterError."""
+        """Mark the membership as a duplicate, and raise ClusterError to end the agent. The stored mark keeps this clone
+        out of the cluster even after the original's heartbeat has expired.
+        """
         membership = replace(self._store.membership, is_duplicate=True)
         try:
             membership.save()
@@ -501,8 +510,8 @@ class Agent(Closing):
         raise ClusterError(str(membership.clone_problem()))
 
     def _listen(self, host: Host) -> None:
-        """Serve at the addresses in this host's entry. A failure is not fatal: the entry may be from an old copy of
-        etcd, and a failover needs no requests from other hosts.
+        """Listen for requests at the addresses in this host's entry. A failure is only logged: the entry may be from an
+        old copy of etcd, and a failover needs no requests from other hosts.
         """
         try:
             self._server.listen(host.addresses, host.agent_port)
@@ -512,7 +521,7 @@ class Agent(Closing):
             self._log_once("listen", None)
 
     def _check_certificates(self) -> float:
-        """Read the expiry dates, in their poller's thread. A member that is down keeps its last one."""
+        """Read the certificates' expiry dates, in their poller's thread. An etcd member that is down keeps its date."""
         try:
             found = certificate_expiry.read_expiries(self._store.membership, etcd.TIMEOUT * self._factor)
         except ClusterError as error:
@@ -674,7 +683,7 @@ class Agent(Closing):
         return FILES_INTERVAL
 
     def _check_config(self, options: AgentOptions) -> float:
-        """Validate the configuration file and keep a copy, in its poller's thread."""
+        """Validate the configuration file, apply its allow-lists and store a copy of it, in its poller's thread."""
         specs = (each.spec for each in self._cache.state.guests.values() if each.spec.desired is not Desired.UNMANAGED)
         problem = None
         try:
@@ -799,7 +808,7 @@ class Agent(Closing):
 
 
 def _health_of(report: HostReport) -> object:
-    """Return the part of a report whose change wakes every host, because an idle one polls too rarely."""
+    """Return the fields of a report whose change must wake every other host, because idle agents poll too rarely."""
     protecting = {uuid for uuid, guest in report.guests.items() if guest.is_protecting}
     return (
         report.secondary_ready,
@@ -816,7 +825,9 @@ def _options_of(state: ClusterState) -> dict[str, Mapping[str, str]]:
 
 
 def peer_interval(peers: int, *, idle: bool) -> float:
-    """Return the seconds between two polls of each of `peers`. An idle agent's cost does not grow with the cluster."""
+    """Return the seconds between two polls of one peer, given the number of `peers`. An `idle` agent polls less often
+    in a larger cluster, which bounds its CPU time.
+    """
     return max(POLL_INTERVAL, min(peers / IDLE_POLL_RATE, IDLE_POLL_INTERVAL_MAX)) if idle else POLL_INTERVAL
 
 

@@ -10,10 +10,10 @@ from checkpointd.ha.term import TermRecord
 
 
 class EtcdCache:
-    """Reads and writes are concurrent, so their results arrive in any order. `state` never goes back because of that.
+    """Merges the agent's reads of etcd with the results of its own writes, which arrive in any order, into `state`.
 
-    It does go back if a read that began after a write shows less, because then etcd was restored. Reads must not
-    overlap each other. Times are those of any strictly increasing clock.
+    A late read never undoes a write. A read that began after the write does, because then etcd was restored. Reads
+    must not overlap each other. Times are those of any strictly increasing clock.
     """
 
     def __init__(self, state: ClusterState) -> None:
@@ -21,22 +21,22 @@ class EtcdCache:
         self._writes: list[tuple[int, CompareAndSwap | UpdateSpec]] = []  # results that the next read may predate
 
     def read(self, state: ClusterState, began: int) -> None:
-        """Take the result of a read."""
+        """Replace `state` with the result of a read, and apply again the writes that have ended since it `began`."""
         self._writes = [(ended, write) for ended, write in self._writes if ended > began]
         self.state = state
         for _, write in self._writes:
             self._apply(write)
 
     def read_failed(self) -> None:
-        """Drop the heartbeats, whose expiry would go unnoticed."""
+        """Record a failed read: drop the hosts' heartbeats from `state`, because their expiry would go unnoticed."""
         self.state = replace(self.state, heartbeats=())
 
     def record_updated(self, cas: CompareAndSwap, found: TermRecord, ended: int) -> None:
-        """Take the record that was in etcd after a compare-and-swap, whether that has won or lost."""
+        """Update `state` with the record `found` in etcd after a compare-and-swap, whether that has won or lost."""
         self._add(replace(cas, new=found), ended)
 
     def updated(self, update: UpdateSpec, found: GuestSpec, ended: int) -> None:
-        """Take the spec that was in etcd after an update."""
+        """Update `state` with the spec `found` in etcd after an UpdateSpec."""
         self._add(replace(update, new=found), ended)
 
     def _add(self, write: CompareAndSwap | UpdateSpec, ended: int) -> None:

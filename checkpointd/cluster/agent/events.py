@@ -1,4 +1,4 @@
-"""What the agent logs, and records for `checkpointd history`. A repeated action or failure is logged once."""
+"""Logs the agent's events, and records them for `checkpointd history`. A repeated action or failure is logged once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 
-# ns for which a guest that is still replicated must be unprotected until that is recorded. On a busy host, late
+# ns for which a guest that is still replicated must be unprotected before the history records it. On a busy host, late
 # checkpoints would otherwise displace all other events.
 UNPROTECTED_MIN: Final = 5 * SECOND
 
@@ -29,7 +29,7 @@ def _roles(state: ClusterState, record: TermRecord) -> str:
 
 
 def describe_action(state: ClusterState, action: a.Action) -> str:
-    """Return what an action does, to follow the guest's name."""
+    """Return a phrase for the log that describes an action, such as "starting its primary"."""
     match action:
         case a.CompareAndSwap(new=new):
             text = f"proposing {_roles(state, new)}"
@@ -136,7 +136,7 @@ class EventLog:
     def __init__(self, record: Callable[[StateChange], None]) -> None:
         self._record = record
         self._actions: dict[str, a.Action] = {}  # the last one of each guest
-        self._failures: dict[str, Problem] = {}  # of that action
+        self._failures: dict[str, Problem] = {}  # the last failure of each guest's last action
         self._problems: dict[str, Problem | None] = {}  # the last one that the reconciler has reported
         self._crashes: dict[str, int] = {}  # the last count that it has reported
         self._learners: dict[str, LearnerReport] = {}  # as of the last recorded event

@@ -33,7 +33,9 @@ STATUS_TIMEOUT: Final = 1.0  # s for the daemons; less than `checkpointd status`
 
 
 class BlockingHandlers:
-    """Thread-safe. `state` returns the agent's copy of etcd. The handlers raise CheckpointdError."""
+    """Handles the requests of commands and other hosts that may block, such as checks of a standby. Thread-safe.
+    `state` returns the agent's copy of etcd. The handlers raise CheckpointdError.
+    """
 
     def __init__(self, options: AgentOptions, local: LocalHost, state: Callable[[], ClusterState]) -> None:
         self._options, self._local, self._state = options, local, state

@@ -33,10 +33,10 @@ HEARTBEAT_HELD: Final = Problem(
 
 
 class Conflict(Enum):
-    """Another boot holds this host's heartbeat."""
+    """How certain it is that another machine has this host's identity, when its heartbeat has another boot ID."""
 
-    POSSIBLE = auto()  # it may have ended
-    CONFIRMED = auto()  # it has answered a challenge, so it runs on another machine
+    POSSIBLE = auto()  # the ID may be that of this host's previous boot
+    CONFIRMED = auto()  # the holder has answered a challenge, so it runs on another machine
 
 
 def is_foreign(value: bytes | None, boot: str) -> bool:
@@ -45,9 +45,11 @@ def is_foreign(value: bytes | None, boot: str) -> bool:
 
 
 class Heartbeat:
-    """Only keep_alive() is thread-safe. `timeout_factor` multiplies LEASE_TTL.
+    """Maintains this host's heartbeat in etcd, and detects a clone that holds it. `timeout_factor` multiplies
+    LEASE_TTL.
 
-    Call the others after a read of `store`. Each blocks for up to three requests, and the next call retries a failure.
+    Only keep_alive() is thread-safe. Call the other methods after a read of `store`. Each blocks for up to three
+    requests, and the next call retries a failure.
     """
 
     def __init__(self, store: ClusterStore, clock: Clock, timeout_factor: int, boot: str) -> None:
@@ -58,7 +60,9 @@ class Heartbeat:
         self._previous: bytes | None = None  # the value at the end of the last check()
 
     def check(self) -> Conflict | None:
-        """Return why the agent may not act on the last read; None: no other boot holds the heartbeat."""
+        """Return a Conflict if the last read shows a heartbeat with another boot ID, and challenge its holder. The
+        agent may act on that read only if the result is None.
+        """
         value = self._store.heartbeat()
         if value is None and self._lease is None:  # two clones may start together
             value = self.renew_if_due()
@@ -73,7 +77,9 @@ class Heartbeat:
         return Conflict.POSSIBLE
 
     def renew_if_due(self) -> bytes | None:
-        """Create or renew the heartbeat, which answers a challenge. Return its value. There must be no conflict."""
+        """Create or renew the heartbeat if that is due, which also answers a challenge. Return its value in etcd. Call
+        this only if check() has found no conflict.
+        """
         value, own = self._store.heartbeat(), self._boot.encode()
         if (now := self._clock()) < self._due_ns:
             return value
@@ -88,7 +94,9 @@ class Heartbeat:
         return value
 
     def keep_alive(self) -> None:
-        """Renew the lease if renew_if_due() is overdue. Its caller also uses the state directory, which may hang."""
+        """Renew the lease from another thread if renew_if_due() is overdue. The thread that calls that method also uses
+        the state directory, and so may hang.
+        """
         if self._lease and self._clock() >= self._due_ns + OVERDUE_NS:
             with suppress(EtcdError):
                 self._store.client.renew_lease(self._lease, self._ttl)

@@ -51,7 +51,7 @@ def run_agent(options: AgentOptions) -> int:
 
 
 class _Process:
-    """The agent's resources, which last until `stack` ends."""
+    """The agent's process: serves metrics, waits for a membership, and runs the Agent. `stack` owns its resources."""
 
     def __init__(self, options: AgentOptions, stack: ExitStack) -> None:
         self._options, self._stack = options, stack
@@ -160,8 +160,8 @@ class _Process:
         agent.run(self._wakeups)
 
     def _first_state(self, store: ClusterStore) -> ClusterState | None:
-        """Return the copy of etcd on disk. If this host is missing from it, wait for etcd. None: the agent is to
-        exit.
+        """Return the cluster's state with which the agent starts: the copy on disk if that lists this host, otherwise a
+        read of etcd, for which it waits. Return None if the agent is stopped meanwhile.
         """
         host, logged = store.membership.host, ""
         if (state := store.cached()) and host in state.hosts:

@@ -34,7 +34,9 @@ _T = TypeVar("_T")
 
 
 class MemberProbe(Closing):
-    """Keeps a connection to each member. `address`: of this host, as in its entry. `timeout`: s per request."""
+    """Probes the members of etcd from this host, and keeps a connection to each. `address` is this host's address in
+    the cluster, and `timeout` is in s per request.
+    """
 
     def __init__(self, address: str, timeout: float) -> None:
         # Hosts at a loopback address are groups of processes on one machine. No member is lost with such a group.
@@ -47,8 +49,8 @@ class MemberProbe(Closing):
             endpoint.close()
 
     def run(self, membership: Membership, *, zones: bool = False) -> tuple[dict[str, MemberReport], tuple[str, ...]]:
-        """Return HostReport.etcd_members and addresses. The former is empty if the probe has failed. `zones`: the
-        cluster has zones. Raises nothing.
+        """Probe all members. Return a report of each by its ID, or none if the probe has failed, and this host's IP
+        addresses. `zones` is whether the cluster has zones. Raises nothing.
         """
         try:
             addresses = topology.own_addresses()
@@ -87,7 +89,9 @@ class MemberProbe(Closing):
     def _cut_off(
         self, membership: Membership, own_urls: Iterable[str], remote: Mapping[str, Sequence[str]]
     ) -> set[str]:
-        """Return the IDs of the `remote` members that the network separates from this host's. All are peer URLs."""
+        """Return the IDs of the `remote` members that the network separates from the members on this host. `own_urls`
+        and the values of `remote` are etcd peer URLs.
+        """
         stalled = peer_ports.stalled_addresses(own_urls)
         reachable = _concurrently(
             lambda url: peer_ports.is_reachable(url, stalled, membership.directory, self._timeout),
@@ -112,14 +116,16 @@ class MemberProbe(Closing):
         return found
 
     def _peers(self, healthy: Mapping[str, Sequence[str]], id_: str) -> tuple[str, ...]:
-        """Return MemberReport.peers. Raises EndpointError."""
+        """Return the IDs of the members that are connected to the member `id_`. Raises EndpointError."""
         active, is_leader = self._endpoints[healthy[id_][0]].connections()
         # etcd can list a peer as inactive after it has reconnected. A read proves the connection to the leader.
         return tuple(sorted(active | (healthy.keys() - {id_}) if is_leader else active))
 
 
 def _concurrently(request: Callable[[str], _T], members: Iterable[str]) -> dict[str, _T]:
-    """Return the results of the requests that succeed. In sequence, their timeouts would outlast the last result."""
+    """Call `request` for all members in parallel, and return the results of those that succeed. In sequence, the
+    timeouts would add up to more than the time for which a probe's result is valid.
+    """
     results: dict[str, _T] = {}
 
     def run(member: str) -> None:
@@ -144,7 +150,7 @@ def _voters(healthy: Iterable[Endpoint]) -> dict[str, Voter]:
 
 
 def _runs_here(voter: Voter, replied_at: Iterable[str], own_addresses: set[str]) -> bool | None:
-    """Return MemberReport.local. `replied_at`: the URLs at which the member has served a read."""
+    """Return whether an etcd member runs on this host; None: unknown. `replied_at`: the URLs at which it replied."""
 
     def is_own(address: str) -> bool:
         return address in own_addresses or etcd.is_loopback(address)

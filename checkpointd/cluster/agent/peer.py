@@ -26,9 +26,11 @@ def digest(encoded: object) -> str:
 
 
 class Peer:
-    """Calls `on_change` in its thread after the first poll, and whenever the result differs from the previous one. The
-    result is the report, or the reason why there is none. `timeout` is in seconds. `interval` returns the seconds
-    until the next poll, given whether the last one has succeeded.
+    """Polls the agent of another host for its report, in a dedicated thread.
+
+    `on_change` is called in that thread after the first poll, and whenever the result changes. The result is the
+    report, or the reason why there is none. `timeout` is in seconds. `interval` returns the seconds until the next
+    poll, given whether the last one has succeeded.
     """
 
     def __init__(
@@ -49,7 +51,7 @@ class Peer:
         self._digest: str | None = None  # of the last report; "": the last poll has failed; None: there was none
         self._notify = False
         self.poller = Poller(f"peer-{host.name}", self._poll, on_fatal)
-        self.failed_links: tuple[str, ...] = ()  # the addresses without a reply, if another one has brought one
+        self.failed_links: tuple[str, ...] = ()  # the addresses at which it does not reply, if it does at another
         self._link_checker = Poller(f"links-{host.name}", self._check_links, on_fatal)
 
     def start(self) -> None:
@@ -84,7 +86,9 @@ class Peer:
         return self._interval(bool(self._digest))
 
     def _check_links(self) -> float:
-        """Call each address. This has its own thread, because a failed link takes the entire timeout."""
+        """Call the peer at each of its addresses, and update `failed_links`. Return the seconds until the next check.
+        This has its own thread, because a failed link takes the entire timeout.
+        """
         failed = [address for address in self.host.addresses if not self._replies_at(address)]
         is_up = len(failed) < len(self.host.addresses)
         # Once more, because the agent may have started between two calls.

@@ -63,7 +63,9 @@ def is_reachable(peer_url: str, stalled: Collection[str], certificates: Path, ti
 
 
 def _complete_handshake(connection: socket.socket, certificates: Path) -> None:
-    """Etcd logs a warning for each connection without one. A failure is ignored: the peers may have a separate CA."""
+    """Complete and close a TLS session on `connection`, because etcd logs a warning for each connection without one. A
+    failure is ignored, because the members may use a separate CA among themselves.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # no data is exchanged
     with suppress(OSError):

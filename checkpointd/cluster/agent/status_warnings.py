@@ -1,4 +1,4 @@
-"""The warnings of `checkpointd status`, for the metrics. Each warning thus has an alert, without a dedicated rule.
+"""Collects the warnings of `checkpointd status` for the metrics, so that each raises an alert without its own rule.
 
 The command queries etcd, every agent and the state directory, any of which can hang. So it runs as a separate process,
 and a scrape never waits for it. Without scrapes, it never runs.
@@ -40,7 +40,7 @@ def read_warnings(run_dir: Path, state_dir: Path) -> Sequence[str]:
 
 
 class StatusWarnings:
-    """Keeps the last result of `read`. Thread-safe. `clock` returns s."""
+    """Caches the warning codes from `read`, and refreshes them in the background. Thread-safe. `clock` returns s."""
 
     def __init__(self, read: Callable[[], Sequence[str]], clock: Callable[[], float] = time.monotonic) -> None:
         self._read, self._clock = read, clock

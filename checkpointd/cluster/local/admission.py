@@ -33,7 +33,7 @@ from checkpointd.util.problem import Problem
 
 
 class _RefusedError(Exception):
-    """Carries a refusal out of volumes.provided(), which then undoes its work."""
+    """Raised inside volumes.provided() to make it remove the volumes that it has created."""
 
 
 def plan(
@@ -44,8 +44,9 @@ def plan(
     cpus: Mapping[str, CpuPolicy],
     environment: Mapping[str, str],
 ) -> Conversion:
-    """Return what a local guest needs before a primary with this environment can protect it. `cpus`: of the hosts, by
-    their IDs. Raises UsageError if that primary's configuration is invalid.
+    """Check a local guest for `protect`, and return the changes that it needs and the refusals that would remain.
+    `environment` is that of its future primary, and `cpus` has each host's CPU by its ID. Raises UsageError if that
+    primary's configuration is invalid.
     """
     flags = argparse.Namespace(uuid=info.uuid, unsafe_disk="no", unsafe_output="no")  # a cluster allows neither
     facts, _ = gather_local(host_config.load(PrimaryOptions, flags, environment))
@@ -87,8 +88,9 @@ def try_out(
     *,
     source: Lineage | None,
 ) -> list[CheckResult]:
-    """Like prepare(), but return the result of each rule, and always undo its work. Raises nothing. `source`: also
-    check that this copy may overwrite the one here.
+    """Test whether this host can be a guest's standby: create the volumes, run the readiness check, and remove them
+    again. Return the result of each rule. With `source`, the owner's lineage, also check that the owner's copy may
+    overwrite the one here. Raises nothing.
     """
     try:
         with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
@@ -110,9 +112,9 @@ def prepare(
     readiness: ReadinessCheck,
     host: str,
 ) -> Problem | None:
-    """Provide a guest's volumes, and run the readiness check with them. After a refusal, nothing has changed. Takes
-    about a second, and longer if it creates volumes. `sparse`: see requests.SparseDisks. `host`: this host's name.
-    Raises CheckpointdError.
+    """Provide a guest's volumes, and run the readiness check with them. Return its refusal, after which nothing has
+    changed, or None. Takes about a second, and longer if it creates volumes. `sparse`: see requests.SparseDisks.
+    `host`: this host's name. Raises CheckpointdError.
     """
     with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
         if problem := readiness.problem(info):

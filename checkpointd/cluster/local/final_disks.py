@@ -1,4 +1,4 @@
-"""Verifies this host's copy of a stopped guest's disks, and makes it bootable. machine/stopped.py decides by it."""
+"""Verifies this host's copy of a stopped guest's disks, and makes it bootable. machine/stopped.py uses the results."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ _HUNG: Final = Problem("volume-check-timeout", "The guest's volumes do not respo
 
 
 def verify(records: OwnershipStore, record: Ownership, disks: Collection[str]) -> CopyReport:
-    """Return the state of the volumes of these disks. Blocks while the storage does. Changes and raises nothing."""
+    """Verify the volumes of a stopped guest's `disks`, and return their worst state. Blocks while the storage hangs.
+    Changes and raises nothing.
+    """
     generation = record.complete_generation
     if record.is_accepted and record.is_owner:
         return CopyReport(CopyState.AHEAD, generation, _ahead(record, "Other volumes were accepted"))
@@ -65,7 +67,9 @@ def _fault_of(records: OwnershipStore, record: Ownership, volume: VolumeRecord) 
 
 
 def _has_grown(changes: ChangeLog, path: Path) -> bool:
-    """The start gate admits a raw file that was grown, and cannot detect a write that has followed."""
+    """Return whether a volume is larger than when its change log was closed. The start gate admits such a raw file,
+    although it cannot detect a write that has followed the growth.
+    """
     stored = changes.load()
     return stored is not None and stored.closed and write_evidence.stamp(path).size > stored.stamp.size
 
@@ -111,7 +115,9 @@ def claim(records: OwnershipStore, uuid: str, term: int, disks: Collection[str])
 
 
 def store_claim(records: OwnershipStore, before: Ownership, claimed: Ownership) -> None:
-    """Replace the record for which the volumes were verified. Raises OwnershipError if it has changed; StateError."""
+    """Replace the ownership record `before`, for which the volumes were verified, with `claimed`. Raises OwnershipError
+    if the record has changed meanwhile, and StateError.
+    """
 
     def store(record: Ownership) -> Ownership:
         if record != before:
@@ -123,11 +129,11 @@ def store_claim(records: OwnershipStore, before: Ownership, claimed: Ownership) 
 
 @dataclass(eq=False, slots=True)
 class _Verification:
-    """The last result for one version of a guest's record."""
+    """The last verification of a stopped guest's volumes. It is valid for one version of the ownership record."""
 
     record: Ownership
     disks: Collection[str]
-    responded: float  # when the volumes last did, in s
+    responded: float  # s; when the volumes last responded
     result: CopyReport | None = None
     stamps: Hashable = None  # of the volumes, before that result
     expiry: float = 0.0
@@ -145,7 +151,9 @@ class CopyMonitor:
         self._last: dict[str, _Verification] = {}
 
     def reports(self, guests: Mapping[str, Collection[str]]) -> dict[str, CopyReport | None]:
-        """Return GuestReport.copy for these guests, given the names of their disks by UUID."""
+        """Return the state of this host's copy of each stopped guest, by UUID; None until its first verification has
+        ended. `guests` has the names of each guest's disks. Starts the verifications that are due.
+        """
         last, self._last = self._last, {}
         for uuid, disks in guests.items():
             try:

@@ -25,16 +25,18 @@ if TYPE_CHECKING:
 
 
 class StoppedGuestSenders:
-    """At most one sender for each guest. Calls for different guests may be concurrent."""
+    """Runs at most one sender per stopped guest, which copies its disks to a learner. Calls for different guests may be
+    concurrent.
+    """
 
     def __init__(self, records: OwnershipStore, run_dir: Path, environment: Mapping[str, str], clock: Clock) -> None:
-        """`environment`: that of a primary on this host."""
+        """`environment` has the variables with which a primary would run on this host, for reading --sync-rate."""
         self._records, self._run_dir, self._environment, self._clock = records, run_dir, environment, clock
         self._senders: dict[str, LearnerSender] = {}  # by UUID
         self._rate: int | None = None
 
     def start(self, record: Ownership, info: DomainInfo, host: Host) -> None:
-        """Replace the guest's sender. Raises KeyFileError."""
+        """Start to copy a stopped guest's disks to `host`, in place of any earlier copy. Raises KeyFileError."""
         from checkpointd.primary.disk.learner_source import StoppedSource  # late, because an idle agent needs neither
         from checkpointd.primary.learner_sender import LearnerSender
 
@@ -52,7 +54,9 @@ class StoppedGuestSenders:
         return sender.status() if (sender := self._senders.get(uuid)) else None
 
     def _sync_rate(self, uuid: str) -> int | None:
-        """Return the last valid --sync-rate of the configuration file. There is no primary that could reload it."""
+        """Read --sync-rate from the configuration file, in bytes/s, because a stopped guest has no primary to reload
+        it. While the file is invalid, return the last valid value.
+        """
         with suppress(UsageError):
             self._rate = host_config.load(PrimaryOptions, argparse.Namespace(uuid=uuid), self._environment).sync_rate
         return self._rate

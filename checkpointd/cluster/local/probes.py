@@ -23,10 +23,10 @@ class _Probe(Generic[Result]):
 
 
 class Probes(Generic[Key, Result]):
-    """Runs at most one query per key at a time, each in a thread. Only invalidate() is thread-safe."""
+    """Runs queries that may hang, each in a thread and at most one per key. Only invalidate() is thread-safe."""
 
     def __init__(self, timeout: float, arrived: Callable[[], object]) -> None:
-        """`timeout`: s that run() waits. `arrived` is called when a query returns a result after that."""
+        """`timeout` is how long run() waits for the queries, in s. `arrived` is called when a result arrives later."""
         self._timeout = timeout
         self._arrived = arrived
         self._late: dict[Key, _Probe[Result]] = {}

@@ -1,7 +1,7 @@
-"""The steps of `unprotect --purge` on each host. The containment rule decides, as it does before a resync.
+"""The steps with which `unprotect --purge` removes a replica's volumes, if the owner's copy contains all their data.
 
 extents()     a host with a replica lists its samples
-read_copy()   the owner verifies its own volumes, and reads them there
+read_copy()   the owner verifies its own volumes, and reads the same extents
 purge()       the first host compares, and removes all volumes of its replica or none
 """
 
@@ -33,12 +33,16 @@ _NO_DEVICE_MAPPER = (errno.ENOENT, errno.ENODEV, errno.EACCES, errno.EPERM)
 
 
 def extents(hypervisor: Hypervisor, records: OwnershipStore, uuid: str) -> Extents:
-    """Return what the owner has to read for purge(). Raises VolumeError and StateError."""
+    """Return the extents of each disk that the owner must read, so that purge() can compare this host's replica with
+    them. Raises VolumeError and StateError.
+    """
     return containment.extents_of(_probe_replica(hypervisor, records, records.load(uuid)))
 
 
 def read_copy(hypervisor: Hypervisor, records: OwnershipStore, uuid: str, wanted: Extents) -> SourceCopy:
-    """Describe this host's copy of a guest, with the disks from which it could boot. Raises CheckpointdError."""
+    """As the owner, return the lineage of this host's copy of a guest, and the content of the `wanted` extents. Only
+    the disks from which the guest could boot are included. Raises CheckpointdError.
+    """
     record = records.load(uuid)
     eras: Mapping[str, Callable[[], Sequence[int]]] = {}
     if any(each.uuid == uuid for each in hypervisor.domains()):
@@ -62,7 +66,9 @@ def read_copy(hypervisor: Hypervisor, records: OwnershipStore, uuid: str, wanted
 
 
 def _open_era_maps(info: DomainInfo) -> dict[str, Callable[[], Sequence[int]]]:
-    """Return Tracker.read of each disk that dm-era tracks. Without it, every region would count as written."""
+    """Return a function that reads the era map of each disk that dm-era tracks. For a disk without one, every region
+    counts as written.
+    """
     found = {}
     for disk, size in info.disks.items():
         try:
@@ -75,8 +81,9 @@ def _open_era_maps(info: DomainInfo) -> dict[str, Callable[[], Sequence[int]]]:
 
 
 def purge(hypervisor: Hypervisor, records: OwnershipStore, uuid: str, source: SourceCopy) -> PurgeResult:
-    """Remove the volumes that hold a guest's replica or are discarded. Any other is kept, such as one that the guest
-    itself has last written. Raises OwnershipError unless `source` contains them, VolumeError and StateError.
+    """Remove the volumes here that hold a guest's replica or are discarded. Other volumes are kept, such as one that
+    the guest itself has last written. Raises OwnershipError unless the owner's copy `source` contains all their data,
+    VolumeError and StateError.
     """
     removed: list[str] = []
 

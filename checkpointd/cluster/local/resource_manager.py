@@ -1,4 +1,4 @@
-"""Everything that the agent observes and does on its own host. The decisions are the reconciler's."""
+"""Observes the agent's own host, and executes the reconciler's actions on it."""
 
 from __future__ import annotations
 
@@ -86,8 +86,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STATUS_TIMEOUT: Final = 0.5  # s that a report waits for the daemons; each normally replies within milliseconds
-# The secondary's default in a cluster. It is longer than the primary's, so that a cut link leaves the guest where it
-# is.
+# The secondary's default in a cluster. It exceeds the primary's, so that a cut link leaves the guest where it is.
 PEER_TIMEOUT: Final = "2500ms"
 START_TIMEOUT: Final = 10.0  # s to wait for a new engine's control socket; after that it is merely UNRESPONSIVE
 START_POLL: Final = 0.02  # s; a daemon's registration raises no event
@@ -170,7 +169,9 @@ class _Daemons:
 
 
 class LocalHost:
-    """The hypervisor, daemons, ownership records and volumes of a host. Thread-safe, with one action per guest."""
+    """The agent's access to this host's hypervisor, daemons, ownership records and volumes. Thread-safe, provided that
+    each guest has at most one action at a time.
+    """
 
     def __init__(
         self,
@@ -183,9 +184,9 @@ class LocalHost:
         timeout_factor: float = 1.0,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`host`: this one. `config`: the daemons' configuration file; None: the default. `timeout_factor` multiplies
-        the times that a daemon may take. Raises UsageError if the secondary's configuration is invalid, and
-        HypervisorError.
+        """`host` is this host's entry in etcd. `config` is the daemons' configuration file, or None for the default.
+        `timeout_factor` multiplies the timeouts for the daemons. Raises UsageError if the secondary's configuration is
+        invalid, and HypervisorError.
         """
         self._run_dir, self._state_dir, self._host = run_dir, state_dir, host
         self._cluster_uuid = cluster_uuid
@@ -386,8 +387,8 @@ class LocalHost:
         return [uuid for uuid, failed in results.items() if failed or failed is None]
 
     def _own_record(self, uuid: str) -> Ownership:
-        """Load a record. A foreign one is first taken out of its cluster, because its terms have no meaning in this
-        one. Raises StateError.
+        """Load a guest's ownership record. A record of another cluster or host is first converted to a stale copy
+        outside the cluster, because its terms have no meaning here. Raises StateError.
         """
         record = self.records.load(uuid)
         if record.is_foreign(self._cluster_uuid, self._host.id):
@@ -430,7 +431,7 @@ class LocalHost:
         return self._run_dir / "services" / f"{service.name}.json"
 
     def _given_options(self, service: Service) -> dict[str, str] | None:
-        """Return the options of the last _start() since this host booted, if any."""
+        """Return the options with which an agent has last started a service since this host booted, if any."""
         with suppress(OSError, ValueError):
             return dict(json.loads(self._options_file(service).read_bytes()))
         return None
@@ -462,9 +463,10 @@ class LocalHost:
     # ------------------------------------------------------------ the secondary
 
     def ensure_secondary(self, *, may_restart: bool = False) -> Problem | None:
-        """Start the secondary unless it exists, without waiting for it. Returns why it is not running as desired.
-        Starts no process while the secondary runs. `may_restart`: the state that was last observed is current, so a
-        secondary with other settings is stopped.
+        """Start the secondary unless it exists, without waiting for it. Return why it is not running as desired.
+
+        With `may_restart`, a secondary with outdated settings is stopped, and a later call starts the next one. Pass it
+        only if the last observed state of the cluster is current.
         """
         with self._starting:
             try:
@@ -651,15 +653,15 @@ class LocalHost:
         replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch or 0)
 
     def _readiness(self, other_cpus: Sequence[CpuPolicy] = ()) -> ReadinessCheck:
-        """Raises UsageError."""
+        """Create a readiness check with the secondary's options and its last observed replicas. Raises UsageError."""
         from checkpointd.secondary.guest.readiness import ReadinessCheck  # late, because an idle agent does not need it
 
         options = self._secondary_configuration()
         return ReadinessCheck(options, self.hypervisor, self._replicas.values, lambda: self._retained, other_cpus)
 
     def _begin_term(self, uuid: str, record: TermRecord) -> None:
-        """Delete the end of the guest's last domain if a new record makes it obsolete. It would stop the guest
-        again.
+        """Before `record` is adopted, delete the stored reason why the guest's last domain has ended, if the new term
+        makes it obsolete. The reconciler would otherwise stop the guest again.
         """
         stored = StoredRecord.of(self.records.load(uuid))
         is_new = stored is None or stored.record.term < record.term
@@ -687,7 +689,9 @@ class LocalHost:
     # ------------------------------------------------------------ engines
 
     def _engine_options(self) -> dict[str, str]:
-        """These override the configuration file. In a cluster, no primary would start with an unsafe one."""
+        """Return the options that the agent passes to every primary. They override the configuration file, because in a
+        cluster no primary would start with an unsafe option.
+        """
         return {**self._common, "on-peer-loss": "block", "unsafe-disk": "no", "unsafe-output": "no"}
 
     def _start_engine(self, uuid: str, spec: GuestSpec) -> None:
@@ -749,7 +753,7 @@ class LocalHost:
     # ------------------------------------------------------------ domains
 
     def _hold_file(self, uuid: str) -> Path:
-        """Return the file that names the domain which the agent has paused, as opposed to an operator."""
+        """Return the path of the file which records that the agent, not an operator, has paused the guest."""
         return self._run_dir / "held" / uuid
 
     def _hold(self, info: DomainInfo) -> None:
@@ -759,7 +763,9 @@ class LocalHost:
         return HandoverFile(self.records, self._run_dir, uuid)
 
     def _release_hold(self, uuid: str) -> None:
-        """Attribute a later pause to an operator, unless a handover is pending: then an engine pauses the domain."""
+        """Delete the files which record that checkpointd has paused the guest, so that a later pause counts as an
+        operator's. The file of a pending handover stays, because an engine then pauses the domain again.
+        """
         self._hold_file(uuid).unlink(missing_ok=True)
         if not self._handover_file(uuid).pending(self.records.load(uuid)):
             self._handover_file(uuid).clear()
@@ -776,7 +782,9 @@ class LocalHost:
         return domain.abandoned
 
     def _retain_memory(self, uuid: str) -> bool:
-        """Return whether the secondary no longer needs the guest's domain."""
+        """Pause a stale domain, and have the secondary retain its pages for the next replica. Return whether the domain
+        may be destroyed now; False if the secondary has not finished within RETAIN_WAIT.
+        """
         info, deadline = self.hypervisor.guests().get(uuid, _NO_DOMAIN).info, self._now() + RETAIN_WAIT * self._factor
         if info is None:
             return True
@@ -787,7 +795,9 @@ class LocalHost:
         return retain_memory(self._run_dir, info, lambda: self._now() >= deadline, self._factor)
 
     def _reclaim_memory(self, info: DomainInfo) -> None:
-        """Free retained memory before a boot: the guest's own, which may be in a domain, and as much as it needs."""
+        """Before a boot, have the secondary free the pages that it has retained from former domains: always those of
+        this guest, and those of others while the host has too little free memory.
+        """
         for uuid in self._retained:
             if uuid == info.uuid or self.hypervisor.free_memory() < BOOT_MEMORY * info.ram_pages * PAGE_SIZE:
                 with suppress(CheckpointdError):  # the boot reports what is missing
@@ -826,7 +836,7 @@ class LocalHost:
     # ------------------------------------------------------------ requests of other hosts and of commands
 
     def sparse_disks(self, info: DomainInfo) -> dict[str, int]:
-        """See requests.SparseDisks."""
+        """Return the allocated bytes of each of a guest's disks whose volume here is thin or a sparse file."""
         return volumes.sparse_disks(self.hypervisor, info)
 
     def prepare_standby(
@@ -867,7 +877,9 @@ class LocalHost:
         source: Lineage | None,
         other_cpus: Sequence[CpuPolicy],
     ) -> list[CheckResult]:
-        """Apply the rules of prepare_standby(), and change nothing. Raises CheckpointdError."""
+        """Test whether this host could be a guest's standby, by the rules of prepare_standby(), and return the result
+        of each. Leaves nothing changed. Raises CheckpointdError.
+        """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
         info, readiness = _as_remote(spec.info), self._readiness(other_cpus)
@@ -929,12 +941,16 @@ class LocalHost:
         return self._description(found)
 
     def plan_conversion(self, request: requests.PlanConversion, cpus: Mapping[str, CpuPolicy]) -> Conversion:
-        """See requests.PlanConversion. `cpus`: of the hosts, by their IDs. Raises CheckpointdError."""
+        """Check a local guest that is to join the cluster, and return the changes that it needs. `cpus` has each host's
+        CPU by its ID. Changes nothing. Raises CheckpointdError.
+        """
         with self._converting(request, cpus) as (_, planned):
             return planned
 
     def convert(self, request: requests.Convert, cpus: Mapping[str, CpuPolicy]) -> str:
-        """See requests.Convert, and plan_conversion()."""
+        """Plan a local guest's conversion again, and apply it with Hypervisor.convert(), which may restart the guest.
+        Raises UsageError if the plan has refusals or differs from the request's, and CheckpointdError.
+        """
         with self._converting(request.plan, cpus) as (info, planned):
             if planned.refusals or planned.changes != request.changes:
                 raise UsageError(f"{info.name} or its file has just changed, so it was not restarted. Retry.")
@@ -944,7 +960,7 @@ class LocalHost:
     def _converting(
         self, request: requests.PlanConversion, cpus: Mapping[str, CpuPolicy]
     ) -> Iterator[tuple[DomainInfo, Conversion]]:
-        """Provide a guest and its plan. No other command can add it to the cluster during the block."""
+        """Yield a local guest and the plan of its conversion, under a lock that excludes other conversions of it."""
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
         if not (lock := self._conversions.setdefault(request.uuid, threading.Lock())).acquire(timeout=PLAN_WAIT):
@@ -964,20 +980,24 @@ class LocalHost:
             send_command(entry, requests.CheckReload(_per_guest(uuid, options)), self._factor)
 
     def sample_replica(self, uuid: str) -> Extents:
-        """See purge.extents(). Also raises what _release_replica() does."""
+        """Close a guest's replica here, and return the extents that its owner must read before purge_volumes(). Raises
+        OwnershipError while this host is the standby, VolumeError and StateError.
+        """
         from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
 
         self._release_replica(uuid)
         return purge.extents(self.hypervisor, self.records, uuid)
 
     def read_copy(self, uuid: str, extents: Extents) -> SourceCopy:
-        """See purge.read_copy()."""
+        """As the owner, return the lineage of a guest's copy and the content of `extents`, for another host's purge."""
         from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
 
         return purge.read_copy(self.hypervisor, self.records, uuid, extents)
 
     def purge_volumes(self, uuid: str, source: SourceCopy) -> requests.PurgeResult:
-        """See purge.purge(). Also raises what _release_replica() does."""
+        """Close a guest's replica here, and remove its volumes if the owner's copy `source` contains all their data.
+        Raises OwnershipError if it does not or this host is the standby, VolumeError and StateError.
+        """
         from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
 
         self._release_replica(uuid)
@@ -999,7 +1019,9 @@ class LocalHost:
 
 
 def _as_remote(info: DomainInfo) -> DomainInfo:
-    """Return a spec's description for a readiness check. The guest's last known domain may have been on this host."""
+    """Return `info` without the identity of the machine on which the guest last ran. That may be this host, and the
+    readiness check would then find that the owner and the standby are one machine.
+    """
     return replace(info, host=HostIdentity("", 0, 0)) if info.host.is_machine else info
 
 
@@ -1033,7 +1055,9 @@ def _needs_volume_test(guest: GuestReport) -> bool:
 
 
 def _reports_position(domain: DomainState, engine: EngineReport | None) -> bool:
-    """Return whether another host may boot the guest instead. Otherwise the position would change every report."""
+    """Return whether the guest's report includes its position, which is only needed if another host may boot it. While
+    an engine advances the position, including it would change the report all the time.
+    """
     return domain is DomainState.ABSENT or engine is None or engine.awaits_storage
 
 
@@ -1048,7 +1072,9 @@ def _stopped_guests(guests: Mapping[str, GuestReport], state: ClusterState) -> d
 
 
 def _is_restartable(secondary: SecondaryStatus) -> bool:
-    """Return whether every replica belongs to an owner that is connected, and reports no failure."""
+    """Return whether the secondary can be restarted without preventing a failover: each replica is still syncing, or
+    its owner is connected and reports no failure.
+    """
     replicas = (each for each in secondary.domains if each.state in _REPLICA_STATES)
     return not secondary.stopping and all(
         each.state is SecondaryState.SYNCING or (each.state is SecondaryState.STANDBY and not each.peer_fitness.failure)

@@ -33,7 +33,7 @@ SYSTEMCTL_TIMEOUT: Final = 60.0  # s; no call waits for a job, but systemd may b
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """The secondary, or the primary of one guest."""
+    """Identifies a daemon that the agent runs: the secondary, or the primary of one guest."""
 
     uuid: str | None = None  # None: the secondary
 
@@ -50,7 +50,7 @@ SECONDARY: Final = Service()
 
 
 class Services(Protocol):
-    """Runs services. Calls for different services may be concurrent."""
+    """The interface that starts, finds and kills the agent's daemons. Calls for different services may overlap."""
 
     queues_starts: bool  # exists() may still be False when start() returns
 
@@ -59,7 +59,7 @@ class Services(Protocol):
         ...
 
     def store_options(self, service: Service, options: Mapping[str, str]) -> None:
-        """Set the options for a restart that does not go through start(). Raises DaemonError."""
+        """Store the options that a service gets if systemd, and not start(), restarts it. Raises DaemonError."""
         ...
 
     def exists(self, service: Service) -> bool:
@@ -76,8 +76,8 @@ class Services(Protocol):
 
 
 def choose_services(run_dir: Path, state_dir: Path, exited: Callable[[], object], root: Path = Path("/")) -> Services:
-    """Return systemd's services if this process runs as AGENT_UNIT, otherwise children. `exited` is called when a child
-    has exited. `root` contains proc and run.
+    """Return SystemdServices if this process runs as AGENT_UNIT, otherwise ChildServices. `exited` is called when a
+    child has exited. `root` is the directory that contains proc and run.
     """
     children = ChildServices(run_dir, state_dir, exited)
     with suppress(OSError):
@@ -149,7 +149,7 @@ class SystemdServices:
     queues_starts = True
 
     def __init__(self, run: Path, children: Services) -> None:
-        """`run`: /run. The units name that path, whatever run directory is configured."""
+        """`run` is /run, which the units name whatever --run-dir is. `children` is used during a host shutdown."""
         self._directory = run / "checkpointd" / "services"
         self._units = run / "systemd" / "units"
         self._children = children

@@ -21,8 +21,10 @@ class Drift:
 def drift(
     role: type[options.Options], desired: Mapping[str, str], actual: Mapping[str, str], given: Mapping[str, str] | None
 ) -> Drift:
-    """`desired`: the options that the agent would pass now, by name. `actual`: DaemonEntry.settings. `given`: the
-    options that an agent has passed, which reveal a removed one; None: no agent has started the daemon.
+    """Compare the options with which a daemon runs (`actual`) with those that the agent would pass now (`desired`).
+
+    `given` has the options with which an agent has started the daemon, and so reveals one that was removed since. It is
+    None if no agent has started the daemon. All three are by the options' names.
     """
     names = tuple(name for name, text in sorted(desired.items()) if actual.get(name) != _canonical(role, name, text))
     return Drift(names, bool(names) if given is None else given != desired)

@@ -22,7 +22,9 @@ HUNG: Final = Problem(
 
 
 class VolumeCheck:
-    """Thread-safe. A test that hangs is not repeated, and is waited for only once."""
+    """Reads a guest's volumes with a timeout, to test that they work. Thread-safe. While a test hangs, later calls
+    report that at once, and start no other.
+    """
 
     def __init__(self, timeout_factor: float) -> None:
         self._timeout = TIMEOUT * timeout_factor
@@ -51,7 +53,7 @@ def _test(hypervisor: Hypervisor, info: DomainInfo) -> Evidence:
 
 
 def _is_missing(path: Path) -> bool:
-    """Return whether the volume has yet to be created. Path.exists() does not tell that from an I/O error."""
+    """Return whether the volume has yet to be created. Unlike with Path.exists(), an I/O error does not count."""
     try:
         path.stat()
     except OSError as error:

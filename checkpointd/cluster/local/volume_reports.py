@@ -48,22 +48,26 @@ class _Guest:
     state: object = None  # _state_of() the guest at `started`
     started: float = 0.0  # s; of the last measurement
     _: KW_ONLY
-    pending: bool = False  # that has not ended
+    pending: bool = False  # the last measurement has not ended
     settled: bool = False  # it is not the first in that state, which an engine reports before it updates the change log
 
 
 class VolumeReports:
-    """Measures in the background, at each change of a guest's state and periodically. Not thread-safe."""
+    """Measures the allocated and the dirty bytes of each guest's volumes in the background, periodically and at each
+    change of the guest's state. Not thread-safe.
+    """
 
     def __init__(self, records: OwnershipStore, timeout_factor: float, arrived: Callable[[], object]) -> None:
-        """`arrived`: see Probes."""
+        """`arrived` is called when a measurement ends after observe() has stopped waiting for it."""
         self._records = records
         self._hung_after = HUNG_AFTER * timeout_factor
         self._probes: Probes[str, _Measurement] = Probes(WAIT * timeout_factor, arrived)
         self._guests: dict[str, _Guest] = {}
 
     def observe(self, reports: Mapping[str, GuestReport], now: float) -> dict[str, Mapping[str, VolumeReport]]:
-        """Return GuestReport.volumes by UUID, for the guests that have any, within WAIT. `now` is in seconds."""
+        """Start the measurements that are due, wait for at most WAIT, and return the latest results by UUID and disk.
+        Guests without a result are omitted. `now` is in seconds.
+        """
         self._guests = {uuid: self._guests.get(uuid) or _Guest() for uuid, each in reports.items() if each.has_volumes}
         queries = {}
         for uuid, guest in self._guests.items():
@@ -122,13 +126,15 @@ def _interval(report: GuestReport, guest: _Guest) -> float:
 
 
 def _rounded(nbytes: int) -> int:
-    """Round up to SIGNIFICANT_BITS, and to whole regions."""
+    """Round a size up to SIGNIFICANT_BITS binary digits, and to whole regions."""
     step = max(REGION_BYTES, 1 << nbytes.bit_length() >> SIGNIFICANT_BITS)
     return -(-nbytes // step) * step
 
 
 def _dirty_regions(host_dir: Path, record: Ownership, volume: VolumeRecord, report: GuestReport) -> dict[str, int]:
-    """Return by session in how many regions a volume differs from its sync point. Raises _ERRORS."""
+    """Return the number of regions of a volume that were written since each sync point, by that sync point's session.
+    Raises one of _ERRORS.
+    """
     path, log = Path(volume.path), ChangeLog(host_dir, record.uuid, volume.disk)
     if record.copy is Copy.UNKNOWN or record.conflict or identity(path) != volume.identity:
         return {}
@@ -153,7 +159,7 @@ def _dirty_regions(host_dir: Path, record: Ownership, volume: VolumeRecord, repo
 
 
 def _of_run(log: ChangeLog, uuid: str, volume: VolumeRecord) -> Changes | None:
-    """Read the change log of a guest that has a domain. None: that does not use the volume."""
+    """Return the changes of a volume whose guest has a domain here; None if the domain does not use the volume."""
     record = log.load()
     if record is None or record.closed or (era_file := log.era_file(record)) is None:
         return None
@@ -165,7 +171,9 @@ def _of_run(log: ChangeLog, uuid: str, volume: VolumeRecord) -> Changes | None:
 
 
 def _of_journal(host_dir: Path, record: Ownership, volume: VolumeRecord, *, in_session: bool) -> dict[str, int] | None:
-    """Return _dirty_regions() of a replica. None: it is being resynced, so its change log has the baseline."""
+    """Return the dirty regions of a replica's volume by session, according to its journal. Return None during a resync,
+    when the volume's change log has that information instead.
+    """
     from checkpointd.secondary.disk.baselines import Baselines  # late, because an agent without replicas needs neither
     from checkpointd.secondary.disk.stored_state import StoredDiskState, scan_journal
 

@@ -26,7 +26,9 @@ from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 
 
 def sparse_disks(hypervisor: Hypervisor, info: DomainInfo) -> dict[str, int]:
-    """See requests.SparseDisks. A volume that cannot be inspected counts as thick."""
+    """Return the allocated bytes of each of a guest's disks whose volume is thin or a sparse file. A volume that cannot
+    be inspected counts as thick, and is omitted.
+    """
     # The embedded backend's volumes are always sparse, and that of an added disk is created at the next boot.
     found = dict.fromkeys(info.disks, 0) if hypervisor.creates_volumes else {}
     for disk, path in hypervisor.volume_paths(info).items():
@@ -124,7 +126,9 @@ def _require_no_other_guest(records: OwnershipStore, info: DomainInfo, volume: V
 def describe_occupied(
     hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, added: Mapping[str, str | None], host: str
 ) -> str:
-    """See requests.OccupiedVolumes. `host`: this host's name. Raises VolumeError and StateError."""
+    """Return a message about other data that this host has at the paths of the `added` disks, with the commands that
+    discard it; "" if there is none. `host` is this host's name. Raises VolumeError and StateError.
+    """
     record = records.load(info.uuid)
     paths = {disk: path for disk, path in hypervisor.volume_paths(info).items() if disk in added}
     # The containment rule decides on the copies of a disk that the owner continues.
@@ -194,7 +198,7 @@ def removal_command(path: Path) -> str:
 
 
 def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRecord]) -> None:
-    """Undo the assignment of the `new` volumes."""
+    """Remove the `new` volumes from the ownership record, and restore what they have replaced from `before`."""
     changed = {volume.path for volume in new}
 
     def restored(record: Ownership) -> Ownership:
@@ -228,9 +232,8 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
 
 
 def have_failed(records: OwnershipStore, run_dir: Path, uuid: str, *, must_boot: bool = False) -> bool:
-    """Return whether a volume of a guest fails now, or has returned an error to the guest. `must_boot`: there is no
-    domain, so a volume that the start gate refuses counts too. Blocks while the storage does. A test that cannot run is
-    no failure.
+    """Return whether a volume of a guest fails now, or has returned an error to the guest. With `must_boot`, a volume
+    that the start gate would refuse counts too. Blocks while the storage hangs. A test that cannot run is no failure.
     """
     from checkpointd.devices.block.capture.nbd_server import NbdServer  # late, because an idle agent needs neither
     from checkpointd.devices.block.tracking.storage_probe import StorageProbe
