@@ -33,7 +33,7 @@ GuestStatuses = Annotated[tuple[GuestStatus, ...], codec.EncodedAs(Any, tuple, t
 @serializable
 @dataclass(frozen=True, slots=True)
 class DaemonStatus(registry.DaemonEntry):
-    """A daemon."""
+    """A daemon on this host, with its reply to `status`."""
 
     error: Problem | None = None  # why the daemon did not report its status
     unsafe: tuple[Problem, ...] = ()  # the options and conditions that make it unsafe
@@ -117,13 +117,13 @@ def only(uuids: Container[str], daemons: Iterable[DaemonStatus]) -> tuple[Daemon
 
 
 def blocked_guests(run_dir: Path, daemons: Iterable[DaemonStatus] = ()) -> list[BlockedGuest]:
-    """Return the guests whose primary has exited and left their output blocked, and that have none in `daemons`."""
+    """Return the guests whose primary has exited and left their output blocked, unless `daemons` has a new one."""
     blocked = blocked_outputs(run_dir, {each.uuid for each in guests_of(daemons) if isinstance(each, PrimaryStatus)})
     return [output_blocked(guest.uuid, guest.name, guest.domid, guest.options) for guest in blocked]
 
 
 def output_blocked(uuid: str, name: str, domid: int, options: str) -> BlockedGuest:
-    """Describe a guest with blocked output. `options` select it for `checkpointd primary`."""
+    """Describe a guest with blocked output. `options` are the arguments that select it for `checkpointd primary`."""
     problem = Problem(
         "output-blocked",
         "Network output is blocked: the primary has exited, and the secondary has not invalidated its replica.",

@@ -106,10 +106,12 @@ def drill(
 
 
 class Probe(Closing):
-    """A running probe. Its process group is killed by close(), and also if this process is killed."""
+    """The running shell command with which an operator tests a drill's copy of the guest. Its process group is killed
+    by close(), and also if this process is killed.
+    """
 
     def __init__(self, command: str, guest: ReplicaStatus, access: DrillProgress) -> None:
-        """Raises OSError."""
+        """Start `command` with the network namespace and the environment that `access` specifies. Raises OSError."""
         enter = ("nsenter", f"--net={access.namespace}") if access.namespace else ()
         variables = {"CHECKPOINTD_DRILL_GUEST": guest.name, "CHECKPOINTD_DRILL_UUID": guest.uuid, **access.environment}
         with ExitStack() as stack:
@@ -138,7 +140,7 @@ class Probe(Closing):
         return code if code is None or code >= 0 else 128 - code
 
     def output(self) -> list[str]:
-        """Return the last lines of its standard output and error."""
+        """Return the lines in the last OUTPUT_TAIL bytes of the probe's standard output and error."""
         fd = self._output.fileno()
         return (
             os.pread(fd, OUTPUT_TAIL, max(0, os.fstat(fd).st_size - OUTPUT_TAIL)).decode(errors="replace").splitlines()

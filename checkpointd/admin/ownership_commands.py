@@ -39,7 +39,8 @@ _UNPUBLISHED: Final = (
 
 def force(run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, use_replica: bool) -> OverrideReport:
     """Make this host the guest's owner without its arbiter's proof: `failover --force` if `use_replica`, otherwise
-    `standalone --force`. A cluster is consulted before, and gets the new term afterwards. Raises a CheckpointdError.
+    `standalone --force`. In a cluster, etcd and the other agents are checked first, and the new term is written to etcd
+    afterwards. Raises a CheckpointdError.
     """
     with ExitStack() as stack:
         checked = None
@@ -129,8 +130,8 @@ def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> OverrideR
 def standalone(
     run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, new_term: bool = False
 ) -> OverrideReport:
-    """Let a running guest continue without its secondary, or else let a stopped one boot on this host. `new_term`: as
-    for ownership_overrides.standalone().
+    """Let a running guest continue without its secondary, or else let a stopped one boot on this host. With `new_term`,
+    a new term begins even if an earlier override is still in effect.
     """
     if found := daemons.find(run_dir, PrimaryStatus, name):
         if not new_term and _continues_alone(*found):
@@ -188,7 +189,9 @@ class DiscardPlan:
         return self.guest.record.copy is Copy.CURRENT and not self.guest.record.conflict
 
     def execute(self) -> bool:
-        """Return whether anything has changed. Raises OwnershipError if a volume has changed since the plan."""
+        """Discard this host's copy of the guest, and return whether anything has changed. Raises OwnershipError if a
+        volume has changed since the plan was made.
+        """
         for volume in self.shown:  # first, because an eviction cannot be undone
             if not consent.is_valid(volume):
                 raise OwnershipError(f"{volume.path} has just changed. Nothing was discarded. Check it, and retry.")
@@ -200,7 +203,7 @@ class DiscardPlan:
 
 
 def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> DiscardPlan:
-    """Prepare to discard this host's copy of a guest. Raises OwnershipError if the guest is running here."""
+    """Return what `discard` would do with this host's copy of a guest. Raises OwnershipError if it runs here."""
     # No copy is preferred: on a machine that has both roles, the operator must specify the one to discard.
     guest = ownership_overrides.find(state_dir, name, namespace, lambda guest: False)
     if running := guest.running(run_dir):

@@ -71,7 +71,7 @@ class OverrideReport:
 
 
 def age(when: float | None) -> str:
-    """Describe data that was current at `when`, in s since 1970; None: not known."""
+    """Return a phrase such as "as of TIME, 5 s old" for data that was current at the Unix time `when`, if known."""
     if when is None:
         return "of unknown age"
     seconds = round(time.time() - when)
@@ -80,7 +80,7 @@ def age(when: float | None) -> str:
 
 @dataclass(frozen=True, slots=True)
 class StoredGuest:
-    """One host's record of a guest."""
+    """A guest's ownership record on this host, with the store from which it was loaded."""
 
     records: OwnershipStore
     record: Ownership
@@ -141,7 +141,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
 
 
 def peer_is_off(peer: str | None) -> str:
-    """Return the statement that no forced command can verify."""
+    """Return the warning for an override's list of what was not verified: that the other host is off."""
     return f"that {peer or 'the other host'} is off. If it runs or starts the guest too, the result is a split brain"
 
 
@@ -149,8 +149,8 @@ def peer_is_off(peer: str | None) -> str:
 
 
 def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
-    """Make this host the owner of a guest of which it has only the replica of the disks. The secondary must have
-    released them. Raises OwnershipError, VolumeError and StateError, and then the record is unchanged.
+    """Make this host the owner of a guest of which it has only the replica of the disks. The secondary must have closed
+    the volumes. Raises OwnershipError, VolumeError and StateError, and then the record is unchanged.
     """
     records, record = guest.records, guest.records.load(guest.record.uuid)
     otherwise = (
@@ -208,7 +208,7 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
     """Let a guest continue or boot on this host without its peer. The later term is on stable storage before any output
     is released. Raises OwnershipError if the peer is known to run the guest or may fail over to it.
 
-    `new_term`: begin one even if an earlier override is still in effect.
+    With `new_term`, a new term begins even if an earlier override is still in effect.
     """
     records, record = guest.records, guest.record
     if record.replicas:
@@ -278,7 +278,7 @@ def _is_overridden(guest: StoredGuest, volumes: Sequence[VolumeProbe], run_dir: 
 
 
 def _mismatch(record: Ownership, volumes: Sequence[VolumeProbe], objection: Problem | None) -> str:
-    """Return why the volumes may not have what the record's generations describe; "": they have."""
+    """Return why the volumes may not hold the data that the record's generations describe; "" if they do hold it."""
     if not record.generations:
         return "the record does not describe them"
     for probe in volumes:
@@ -291,7 +291,9 @@ def _mismatch(record: Ownership, volumes: Sequence[VolumeProbe], objection: Prob
 
 
 def _query_peer(guest: StoredGuest, disks: Mapping[str, Path], domain: str) -> Problem | None:
-    """Return the result of start_gate.query_peer(). Raises OwnershipError if the peer runs or may resume it."""
+    """Query the guest's last secondary, and return its objection to a start here, if any. Raises OwnershipError if that
+    host runs the guest or may resume it.
+    """
     peer = guest.record.peer
     if peer is None or not peer.port:
         return Problem(RefusalCode.PEER_UNREACHABLE, "no secondary is known to query")
@@ -302,7 +304,9 @@ def _query_peer(guest: StoredGuest, disks: Mapping[str, Path], domain: str) -> P
 
 
 def _report_of(record: Ownership, objection: Problem | None) -> OverrideReport:
-    """Return what the reply of the guest's secondary has verified."""
+    """Return an OverrideReport that lists what the peer's reply has and has not verified. `objection` is the result of
+    _query_peer().
+    """
     peer = record.peer.host if record.peer else None
     if objection is None:
         return OverrideReport(
@@ -342,7 +346,7 @@ def _require_same(current: Ownership, before: Ownership) -> None:
 
 
 def losses(guest: StoredGuest) -> list[str]:
-    """Describe the data on the guest's volumes that is lost by discard()."""
+    """Return one line for each volume whose data discard() would allow to be overwritten, which describes that data."""
     record = guest.record
     since = f"including all writes since {utc(record.since)}" if record.since else "including all of its writes"
     what = {
@@ -358,7 +362,7 @@ def losses(guest: StoredGuest) -> list[str]:
 
 
 def consents(record: Ownership) -> list[VolumeRecord]:
-    """Return the consent to destroy what each volume of a record contains now."""
+    """Return the record's volumes, each marked with the operator's consent to destroy its present content."""
     return [
         each
         if consent.is_valid(each)
@@ -414,8 +418,9 @@ def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
 
 
 def volumes_to_accept(guest: StoredGuest, named: Mapping[str, Path], removed: str = "") -> dict[str, AcceptedVolume]:
-    """Return the guest's volumes with their present content, by disk. `named`: paths that replace the recorded ones.
-    `removed`: only the volume that takes the place of this removed disk. Raises UsageError and VolumeError.
+    """Return the volumes that `disk accept` would accept, by disk, each with the consent to boot its present content.
+    `named` has paths that replace the recorded ones. With `removed`, the name of a removed disk, return only the volume
+    that takes its place. Raises UsageError and VolumeError.
     """
     record = guest.record
     recorded = {disk: Path(path) for disk, path in record.paths.items()}
@@ -437,9 +442,9 @@ def volumes_to_accept(guest: StoredGuest, named: Mapping[str, Path], removed: st
 
 
 def accept(guest: StoredGuest, volumes: Mapping[str, AcceptedVolume]) -> bool:
-    """Let a guest boot from its volumes_to_accept(), after require_acceptable(). No volume is written to, and every
-    other copy is kept until it is discarded. Returns False if they were accepted before, and the guest has not booted
-    since. Raises OwnershipError and StateError.
+    """Record that the guest may boot from `volumes`, the result of volumes_to_accept(). Call require_acceptable()
+    first. No volume is written to, and every other copy is kept until it is discarded. Returns False if they were
+    accepted before, and the guest has not booted since. Raises OwnershipError and StateError.
     """
 
     def accepted(current: Ownership) -> Ownership:
@@ -451,8 +456,8 @@ def accept(guest: StoredGuest, volumes: Mapping[str, AcceptedVolume]) -> bool:
 
 
 def accept_disk(guest: StoredGuest, volumes: Mapping[str, AcceptedVolume]) -> bool:
-    """Like accept(), for the volumes_to_accept() in place of a removed disk. The guest may be running, and no other
-    disk is affected.
+    """Record that `volumes` may take the place of a disk that was removed from the guest. The guest may be running, and
+    no other disk is affected. Returns whether the record has changed. Raises OwnershipError and StateError.
     """
 
     def accepted(current: Ownership) -> Ownership:
@@ -465,7 +470,7 @@ def accept_disk(guest: StoredGuest, volumes: Mapping[str, AcceptedVolume]) -> bo
 
 
 def _with_accepted(guest: StoredGuest, record: Ownership, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
-    """Return the record to store. First remove the change logs, whose sync points describe other data."""
+    """Return `record` with these volumes accepted, and delete their change logs, which describe other data."""
     for disk in volumes:
         ChangeLog(guest.records.host_dir, record.uuid, disk).remove()
     return record.with_accepted(volumes)
@@ -475,9 +480,9 @@ def _with_accepted(guest: StoredGuest, record: Ownership, volumes: Mapping[str, 
 
 
 def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
-    """Allow the secondary to keep a replica of a guest's disk on a volume. One of unknown content is read, which can
-    take minutes. Returns a sentence for the operator. Raises VolumeError if it is missing, unreadable, in use or
-    another guest's, and StateError.
+    """Allow the secondary to keep a replica of a guest's disk on the volume at `path`. A volume of unknown content is
+    read, which can take minutes. Returns a sentence for the operator. Raises VolumeError if the volume is missing,
+    unreadable, in use or another guest's, and StateError.
     """
     if not (path.is_block_device() or path.is_file()):
         raise VolumeError(f"{path} is neither a block device nor a raw file. Create it, as large as the guest's disk.")
@@ -543,7 +548,9 @@ def _record_if_blank(records: OwnershipStore, uuid: str, entry: VolumeRecord) ->
 
 
 def _require_unprotected(records: OwnershipStore, record: Ownership, path: Path) -> None:
-    """Raise VolumeError if a primary replicates the volume that was at `path`. A guest keeps a renamed one open."""
+    """Raise VolumeError if a running primary replicates the volume that the record lists at `path`. That is possible
+    even if the path now names another volume, because a guest keeps a renamed one open.
+    """
     known = record.volume(str(path))
     is_attached = record.copy is Copy.CURRENT and known is not None and known.content is VolumeContent.GUEST
     if is_attached and has_primary(records.state_dir, record.uuid):

@@ -26,7 +26,7 @@ APPLY_TIMEOUT: Final = 60.0  # s; covers a guest that is slow to suspend, or tha
 
 
 def primaries(run_dir: Path, guest: str | None) -> list[DaemonStatus]:
-    """Return the primary of `guest`; None: of each guest. Raises CheckpointdError if `guest` has none."""
+    """Return the primary of `guest`, or all primaries if that is None. Raises CheckpointdError if `guest` has none."""
     if guest is None:
         daemons.check_run_dir(run_dir)
         return [daemon for daemon in daemons.query_all(run_dir) if daemon.role == "primary"]
@@ -39,7 +39,9 @@ def primaries(run_dir: Path, guest: str | None) -> list[DaemonStatus]:
 
 
 def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> OptionsStatus:
-    """Reload with these further overrides, and return the options once they are in effect. Raises CheckpointdError."""
+    """Have a primary reload its options with `changes` as further overrides, and return the options once they are in
+    effect. Raises CheckpointdError.
+    """
     if (status := _status(primary)) is None:
         raise DaemonError(f"{primary.error} Nothing was changed.")
     if changes and status.arbiter is ArbiterKind.CLUSTER:  # the agent would revert them
@@ -73,7 +75,9 @@ def secondaries(run_dir: Path) -> list[registry.DaemonEntry]:
 
 
 def reload_secondary(secondary: registry.DaemonEntry) -> tuple[bool, int | None]:
-    """Return whether an option has changed, and --sync-rate in bytes/s; None: unlimited. Raises CheckpointdError."""
+    """Have a secondary reload its options. Return whether one has changed, and its --sync-rate in bytes/s, which is
+    None if unlimited. Raises CheckpointdError.
+    """
     return send_command(secondary, requests.ReloadSecondary(), tolerant_timeout_factor())
 
 

@@ -45,7 +45,7 @@ _CRASHED: Final = Problem("guest-crashed", "The guest has crashed.", "Boot it he
 
 
 class Health(StrEnum):
-    """The state of all listed guests and their hosts."""
+    """The overall health that `status` reports for all listed guests and their hosts."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"  # a guest is not protected, or a host or an etcd member is not known to work
@@ -55,7 +55,7 @@ class Health(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """The top-level object."""
+    """The output of `checkpointd status`, and the top-level object of its JSON form."""
 
     schema: int = SCHEMA  # the version of this format
     health: Health  # `healthy`, `degraded` or `critical`
@@ -72,7 +72,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class LocalFacts:
-    """What this host has, without a query to any other."""
+    """The input of `status` that comes from this host alone: its daemons' replies, its records and its problems."""
 
     name: str
     now: float  # Unix time
@@ -85,7 +85,7 @@ class LocalFacts:
 
     @classmethod
     def read(cls, name: str, run_dir: Path, state_dir: Path) -> LocalFacts:
-        """Raises DaemonError if the daemons cannot be listed."""
+        """Query this host's daemons, and read its records. Raises DaemonError if the daemons cannot be listed."""
         running = daemons.query_all(run_dir)
         records: list[Ownership] = []
         unreadable: dict[str, Problem] = {}
@@ -133,7 +133,7 @@ def _is_transient(record: Ownership) -> bool:
 
 
 def _with_domain(uuids: set[str], namespace: str | None, run_dir: Path) -> set[str]:
-    """Return those guests of an OwnershipStore that are not known to have ended."""
+    """Return those of `uuids` that have a domain on this host; all of them if the hypervisor cannot be queried."""
     try:
         guests = choose_hypervisor(
             "auto" if namespace is None else "embedded", run_dir, namespace or "default"
@@ -224,7 +224,7 @@ def _link_problems(hosts: Sequence[HostSummary], guests: Sequence[GuestSummary])
 
 
 def _failed_drills(guests: Sequence[GuestSummary]) -> Iterator[Problem]:
-    """Yield each last drill that has failed on a guest's present standby."""
+    """Yield a warning for each guest whose last drill on its present standby has failed."""
     for guest in guests:
         drill = guest.replica.failed_drill if guest.replica else None
         if drill and (problem := drill.problem):
@@ -252,7 +252,9 @@ def _fitness_warnings(guest: GuestSummary) -> Iterator[Problem]:
 
 
 def _expiring(certificates: Mapping[str, int], now: float) -> Iterator[Problem]:
-    """Yield one problem for each date, because the certificates of one authority normally expire together."""
+    """Yield warnings about the certificates that have expired, or will within EXPIRY_WARNING. Those with the same date
+    share one warning, because the certificates of one authority normally expire together.
+    """
     for date in sorted({each for each in certificates.values() if each - now < EXPIRY_WARNING}):
         names = ", ".join(name for name, each in certificates.items() if each == date)
         yield Problem(
@@ -263,7 +265,7 @@ def _expiring(certificates: Mapping[str, int], now: float) -> Iterator[Problem]:
 
 
 def _peers(guests: Sequence[GuestSummary], members: Sequence[HostSummary]) -> Iterator[HostSummary]:
-    """Yield the other hosts of the pairs. One without a connection may still be running, so it is never shown down."""
+    """Yield a summary of the other host of each pair. One that is disconnected may still run, so it is not `down`."""
     connected: dict[str, bool] = {}
     for guest in guests:
         for role in guest.roles if guest.arbiter is ArbiterKind.PAIR and guest.state is not GuestState.STOPPED else ():
@@ -279,7 +281,7 @@ def _pair_host(name: str, guests: Sequence[GuestSummary], *, up: bool | None) ->
 
 
 class _LocalGuest:
-    """One guest, as the daemons and records of this host describe it. On loopback, both roles are here."""
+    """Summarizes one guest from this host's daemons and records. Over loopback, both of its roles are on this host."""
 
     def __init__(self, uuid: str, local: LocalFacts) -> None:
         self._uuid, self._local = uuid, local
@@ -333,8 +335,8 @@ class _LocalGuest:
         return replace(guest, split_brain=on_host("this host", self.split_brain)) if self.split_brain else guest
 
     def is_former(self, left_in_term: int | None) -> bool:
-        """Return whether its protection was refused, or ended by request. `left_in_term`: when it has left the cluster,
-        if ever.
+        """Return whether the guest is listed only on request, because its protection was refused or ended by request.
+        `left_in_term` is the term in which it has left the cluster, if it ever has.
         """
         if self._has_primary or self._replica or self.split_brain or self._unreadable or self._has_crashed:
             return False
@@ -351,8 +353,8 @@ class _LocalGuest:
 
     @property
     def _was_refused(self) -> bool:
-        """Whether its primary has left without ever having a replica here. No message reports the end of such a guest,
-        so only its own host can list it.
+        """Whether the guest's primary has disconnected before this host ever had a replica. This host would not learn
+        when such a guest ends, so only the guest's own host lists it.
         """
         last = self._secondary
         if last is None or last.peer_connected or any(each.replicas or each.has_replica for each in self._records):
@@ -412,7 +414,7 @@ class _LocalGuest:
 
 
 def _with_advice(role: GuestStatus) -> Verdict:
-    """Return the role's verdict, with the runbook's section on its state. Those sections are written for a pair."""
+    """Return a daemon's verdict on a guest of a pair, with a pointer to the runbook added to the problem's hint."""
     state, problem = role.verdict
     if problem is None:
         return state, None

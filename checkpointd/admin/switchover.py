@@ -1,4 +1,4 @@
-"""The command `switchover`.
+"""The command `switchover`, which moves a protected guest to another host and waits for the result.
 
 The guest's primary hands the guest over, and its standby claims it as in a failover. Only the route of the request
 differs: in a pair and on an unfit owner this command sends it, and otherwise the owner's agent does. The switchover
@@ -51,27 +51,27 @@ _REQUEST_ENDED: Final = "The request was cancelled or replaced. See `checkpointd
 
 @dataclass(frozen=True, slots=True)
 class _Moved:
-    """The guest has left its host."""
+    """The result of a completed switchover, as a message for the operator."""
 
     message: str
 
 
 class _PrimaryExitedError(DaemonError):
-    """No process continues the switchover."""
+    """The guest's primary has exited during a switchover, so no process continues that."""
 
 
 class _Move(Protocol):
-    """A switchover that has been requested."""
+    """A requested switchover, whose progress the command polls."""
 
     name: str  # of the guest
 
     @property
     def interval(self) -> float:
-        """The s between two polls."""
+        """The seconds between two calls of poll()."""
 
     def poll(self) -> _Moved | str | None:
-        """Return the result, or else the current step if it is known. Raises a CheckpointdError if the guest has not
-        moved, or the result cannot be determined.
+        """Return _Moved once the guest has moved, and until then the text of the current step, if it is known. Raises a
+        CheckpointdError if the move has failed, or its result cannot be determined.
         """
 
     def report_protection(self) -> None:
@@ -154,7 +154,7 @@ def _hand_over(primary: DaemonEntry, guest: str, output: Output) -> Handover:
 
 
 def _unfit_primary(run_dir: Path, guest: str) -> DaemonEntry | None:
-    """Return the guest's primary if it runs on this host, and reports a fault of it."""
+    """Return the guest's primary if it runs on this host, and reports that one of the host's resources has failed."""
     with suppress(DaemonError):  # the primary of another guest does not respond
         if (found := daemons.find(run_dir, PrimaryStatus, guest)) and found[1].fitness.fault:
             return found[0]
@@ -162,7 +162,7 @@ def _unfit_primary(run_dir: Path, guest: str) -> DaemonEntry | None:
 
 
 def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None:
-    """Return this host's cluster, unless a primary here protects the guest in a pair."""
+    """Return this host's membership; None if it has none, or if a primary here protects the guest in a pair."""
     membership = Membership.load(state_dir)
     if membership is None and (found := daemons.find(run_dir, PrimaryStatus, guest)):
         membership = Membership.load(Path(found[0].state_dir))  # the daemons may have another --state-dir
@@ -174,7 +174,9 @@ def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None
 
 
 class _DirectMove:
-    """The command starts the Handover. The result is in the history of the primary, which exits after the move."""
+    """A switchover in a pair: the command requests the handover from the local primary. That primary exits after the
+    move, so the result is read from its history.
+    """
 
     interval = POLL
 
@@ -227,8 +229,8 @@ class _DirectMove:
 
 
 class _UnfitOwnerMove:
-    """The command starts the Handover in a cluster, because this host's fault may also affect its agent, or its path to
-    etcd. For the same reason, it does not wait for the standby's claim.
+    """A switchover from an unfit owner in a cluster. The command requests the handover directly from the local primary,
+    and does not wait for the standby's claim, because the fault may also affect the agent or the path to etcd.
     """
 
     interval = POLL
@@ -245,7 +247,9 @@ class _UnfitOwnerMove:
 
 
 class _AgentMove:
-    """The owner's agent starts the Handover, on a request in etcd. The result is in the record and the reports."""
+    """A switchover in a cluster: the command writes a request to etcd, and the owner's agent starts the handover. The
+    result is read from the guest's record and the hosts' reports.
+    """
 
     def __init__(self, cluster: Operations, guest: str, to: str | None) -> None:
         self._cluster = cluster

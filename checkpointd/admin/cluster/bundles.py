@@ -64,15 +64,16 @@ class Machine:
 
 
 def _urls(out: Path, members: Sequence[Machine], own: Machine | None = None) -> bytes:
-    """Return the client URLs of the members, or else those of an earlier run. The `own` one comes first, because a
-    host's default address is that of its route to the first.
+    """Return the content of a bundle's file `urls`: the client URLs of `members`, or else those of an earlier run. The
+    machine's `own` URL comes first, because a host's default address is that of its route to the first URL.
     """
     urls = ",".join(each.url(CLIENT_PORT) for each in sorted(members, key=lambda each: each != own))
     return f"{urls}\n".encode() if members else (out / AUTHORITY / URLS_FILE).read_bytes()
 
 
 def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
-    """Write the bundles that do not exist yet, and return their machines. Those with an address must be all members.
+    """Write a bundle below `out` for each machine that has none yet, and return those machines. The machines with an
+    address must be the complete list of etcd's members.
 
     If `out` has no CA, one is created, and the members bootstrap a new etcd cluster. Otherwise they join the existing
     one. Raises UsageError and OSError.
@@ -129,8 +130,8 @@ def renew(out: Path, machines: Sequence[Machine]) -> None:
 
 
 def revoke(out: Path, name: str) -> bool:
-    """Revoke all certificates that were ever issued to a machine, and rename its bundle. Update the list in the other
-    bundles, and return whether it has grown. Can be repeated. Raises UsageError and OSError.
+    """Revoke all certificates that were ever issued to a machine, and rename its bundle. Update the revocation list in
+    the members' bundles, and return whether it has grown. Can be repeated. Raises UsageError and OSError.
     """
     try:
         serials = [int(each, 16) for each in (out / AUTHORITY / f"{check_name(name)}.serials").read_bytes().split()]
@@ -149,7 +150,9 @@ def revoke(out: Path, name: str) -> bool:
 
 
 def _record_serials(directory: Path, name: str, bundle: Mapping[str, bytes]) -> None:
-    """Call this before a bundle can be used, so that each certificate can be revoked."""
+    """Append the serial numbers of a bundle's certificates to the file NAME.serials in the CA's `directory`. Call this
+    before the bundle can be used, so that each certificate can be revoked.
+    """
     path = directory / f"{name}.serials"
     issued = (bundle[file] for file in (CLIENT_CERTIFICATE, "member.crt") if file in bundle)
     lines = b"".join(b"%x\n" % certificates.serial_of(each) for each in issued)

@@ -36,7 +36,7 @@ UNCHANGED: Final = "Nothing was changed."
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The cluster at one moment."""
+    """One reading of the whole cluster: the content of etcd, the reports of the agents, and their summary."""
 
     state: ClusterState
     reports: Mapping[HostId, HostReport]  # of the hosts that are up
@@ -59,8 +59,8 @@ class Survey:
         return selector.select(guest, self.summary.guests)
 
     def select(self, guest: str, *, unmanaged: bool = False) -> str:
-        """Return the UUID of a guest. `unmanaged`: also of one that has left the cluster. Raises NoSuchDomainError,
-        and UsageError if there are several.
+        """Return the UUID of the guest with this name or UUID. With `unmanaged`, it may be one that has left the
+        cluster. Raises NoSuchDomainError, and UsageError if there are several.
         """
         if found := self.find(guest):
             return found.uuid
@@ -71,7 +71,7 @@ class Survey:
         raise NoSuchDomainError(f"The cluster has no guest {guest}. {UNCHANGED} `checkpointd status` lists the guests.")
 
     def guest(self, uuid: str) -> GuestSummary:
-        """Return a guest that was in an earlier survey. Raises ClusterError."""
+        """Return the summary of a guest that a command has already selected. Raises ClusterError if it has left."""
         if found := self.find(uuid):
             return found
         raise ClusterError(f"Another command has taken {uuid} out of the cluster. See `checkpointd status`.")
@@ -101,7 +101,7 @@ class Survey:
         return report.domain is DomainState.RUNNING and report.stored is not None and report.stored.is_owner
 
     def guests_on(self, host: HostId) -> list[str]:
-        """Return the UUIDs of the guests of which a host is the owner or the standby, by name."""
+        """Return the UUIDs of the guests of which a host is the owner or the standby, sorted by the guests' names."""
         return [
             uuid
             for uuid, guest in sorted(self.state.guests.items(), key=lambda item: item[1].spec.name)
@@ -122,17 +122,21 @@ class Survey:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The events of several hosts."""
+    """The merged histories of several hosts, for `checkpointd history`."""
 
     events: list[tuple[str, StateChange]]  # with the name of the host that has recorded each, oldest first
     missing: list[str]  # the names of the hosts that have not replied
 
 
 class ClusterClient(Closing):
-    """`patience`: s for which etcd is retried. `saves_copy`: see ClusterStore."""
+    """A command's connections to etcd and to the agents of all hosts. `patience` is the seconds for which a request to
+    etcd is retried. With `saves_copy`, each read updates this host's copy of etcd.
+    """
 
     def __init__(self, membership: Membership, *, patience: float = 0.0, saves_copy: bool = True) -> None:
-        """Raises KeyFileError, or ClusterError if the etcd client is not installed or this host is a clone."""
+        """Load this host's key, and create the clients. Raises KeyFileError, or ClusterError if the etcd client is not
+        installed or this host is a clone.
+        """
         if problem := membership.clone_problem():
             raise ClusterError(str(problem))
         self.host = membership.host
@@ -150,7 +154,7 @@ class ClusterClient(Closing):
         self.store.close()
 
     def survey(self, *, members: bool = False) -> Survey:
-        """Read etcd, or else the hosts' copies of it, and query all agents. `members`: also each etcd member."""
+        """Read etcd, or else the hosts' copies of it, and query all agents. `members`: also test each etcd member."""
         known = self.store.cached() or ClusterState()
         with ThreadPoolExecutor() as pool:
             health = pool.submit(self.store.health) if members else None
@@ -187,8 +191,8 @@ class ClusterClient(Closing):
     def query(
         self, hosts: Collection[Host], timeout: float | None = None
     ) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
-        """Return the reports of these hosts, and the guests of their daemons. Each omits those that fail to reply.
-        `timeout`: see RpcClient.call().
+        """Query the agents of these hosts. Return their reports, and the statuses of their daemons' guests, both by
+        host. A host that fails to reply is omitted. `timeout`: see RpcClient.call().
         """
         with ThreadPoolExecutor(1) as pool:
             statuses = pool.submit(self.rpc.call_all, hosts, requests.DaemonStatuses(), timeout)
@@ -199,7 +203,7 @@ class ClusterClient(Closing):
         }
 
     def _merge_copies(self, state: ClusterState, up: Iterable[HostId]) -> ClusterState:
-        """Add what the agents have read from etcd since this host's copy was written."""
+        """Return `state`, this host's copy of etcd, with the later records and further hosts in the agents' copies."""
         hosts = [state.hosts[host] for host in up]
         for copy in self.rpc.call_all(hosts, requests.CachedState(), self._timeout).values():
             if isinstance(copy, ClusterState):

@@ -1,4 +1,4 @@
-"""The consent of `stop --force` to destroy domains.
+"""Stores in etcd, for as long as `stop --force` runs, its consent that the owners destroy the guests' domains.
 
 The spec only requests a clean shutdown. The consent is a separate key with a lease, so it also ends if its command is
 killed, and no later command inherits it.
@@ -21,7 +21,7 @@ RENEW_INTERVAL: Final = 1.0  # s; a survey can take longer than the lease, so a 
 
 @contextmanager
 def forced_stop(client: ClusterClient, uuids: Sequence[str], output: Output) -> Iterator[None]:
-    """Within the context, the owners destroy those of these guests that are to stop. Raises EtcdError."""
+    """Within the context, let the owners destroy these guests if their specs request a stop. Raises EtcdError."""
     store, ttl, ended = client.store, LEASE_TTL * client.factor, threading.Event()
 
     def renew(lease: str | None) -> str:

@@ -1,4 +1,4 @@
-"""The cluster's lines of `checkpointd check`: the changes that a guest needs, its standby, etcd and the zones."""
+"""The checks that `checkpointd check` adds in a cluster: a guest's needed changes, its standby, etcd and zones."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def check_in_cluster(
 
 
 class _Preview(Operations):
-    """Takes the steps of `protect --dry-run` for a guest without a standby."""
+    """Runs the checks of `protect --dry-run` for a guest, and returns their results for `checkpointd check`."""
 
     def results(self, facts: Facts, uuid: str) -> list[CheckResult]:
         results = run_checks(facts)
@@ -67,7 +67,7 @@ class _Preview(Operations):
         return results
 
     def _standbys(self, survey: Survey, spec: GuestSpec, owner: Host) -> Iterator[CheckResult]:
-        """Yield the results of the hosts up to the first that accepts the guest."""
+        """Try the candidates for the standby until one accepts the guest, and yield the results of their checks."""
         chosen = None
         with suppress(RefusedError):  # the trials have the reasons
             chosen = self._admit(survey, spec, owner, None, trial=True)
@@ -92,7 +92,9 @@ def _changes(name: str, planned: Conversion) -> Iterator[CheckResult]:
 
 
 def quorum_result(survey: Survey, owner: HostId, uuid: str) -> CheckResult:
-    """Check `owner` with the guest's standby. If it has none, one host that could become it has to pass. Pure."""
+    """Check that etcd would keep its quorum after the loss of the guest's owner or of its standby. If the guest has no
+    standby, one host that could become it has to pass. Pure.
+    """
     state, reports, guest = survey.state, survey.reports, survey.state.guests.get(uuid)
     standby = guest.record.standby if guest else None
     candidates = [standby] if standby else [each.id for each in survey.alternatives_to(owner)]
@@ -108,7 +110,9 @@ def quorum_result(survey: Survey, owner: HostId, uuid: str) -> CheckResult:
 
 
 def zone_results(survey: Survey, owner: HostId, uuid: str) -> list[CheckResult]:
-    """Check the zones of etcd, and of `owner` and the guest's standby or first candidate. Empty without zones. Pure."""
+    """Check that the owner and the guest's standby or first candidate are in different zones, and that etcd would
+    survive the loss of any zone. The result is empty without zones. Pure.
+    """
     state, guest = survey.state, survey.state.guests.get(uuid)
     if not state.has_zones:
         return []

@@ -63,7 +63,9 @@ class NewGuest(NamedTuple):
 
 
 class Operations(Procedure):
-    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal."""
+    """Implements `protect`, `unprotect` and the request of `switchover`. Each method raises a CheckpointdError if it is
+    refused, or does not reach its goal.
+    """
 
     # ------------------------------------------------------------ protect
 
@@ -137,7 +139,9 @@ class Operations(Procedure):
         return NewGuest(owner, info, term, request, self._client.rpc.call(owner, request))
 
     def _convert(self, new: NewGuest, timeout_ns: int) -> None:
-        """Have the owner's agent make the changes. It completes or undoes them even if this command ends."""
+        """Have the owner's agent make the planned changes to a new guest, which may restart it. The agent completes or
+        undoes them even if this command ends.
+        """
         owner, name, planned = new.owner.name, new.info.name, new.planned
         if planned.restarts:
             self._output.line(
@@ -224,7 +228,9 @@ class Operations(Procedure):
             self._output.line(f"Options of {spec.name}: {flags or 'none'}.")
 
     def _require_reloadable(self, spec: GuestSpec, owner: Host) -> None:
-        """Raise what the guest's running primary would, which has its own configuration file and its standby."""
+        """Have the guest's running primary check the options in `spec`, and raise its error if it would refuse them.
+        Only the primary can tell, because the result depends on its host's configuration file and on its standby.
+        """
         try:
             self._client.rpc.call(owner, requests.CheckOptions(spec.info.uuid, spec.options))
         except CheckpointdError as error:
@@ -258,7 +264,7 @@ class Operations(Procedure):
             raise UnsupportedGuestError(f"{spec.name}: {problem.message} {UNCHANGED} {problem.hint}")
 
     def _locate(self, survey: Survey, guest: str) -> tuple[Host, DomainInfo]:
-        """Return the host that runs a guest, and its description. A domain ID is one of this host."""
+        """Return the host that runs a guest, and the guest's description. A domain ID refers only to this host."""
         local = selector.as_domid(guest) is not None
         hosts = [host for host in survey.hosts_up if not local or host.id == self._client.host]
         found = []
@@ -277,7 +283,9 @@ class Operations(Procedure):
         return found[0]
 
     def _last_pair_term(self, survey: Survey, owner: Host, info: DomainInfo) -> int:
-        """Return the highest term that a host has stored for the guest. Raises unless its pair has been dissolved."""
+        """Return the highest term that any reachable host has stored for a guest that is to join the cluster. Raises
+        OwnershipError if a former peer may still have the guest, and ClusterError while an `unprotect` is incomplete.
+        """
         term = 0
         for id_, result in self._client.rpc.call_all(survey.hosts_up, requests.ReadPairState(info.uuid)).items():
             if isinstance(result, CheckpointdError):
@@ -420,7 +428,9 @@ class Operations(Procedure):
         return spec.info, owner, target
 
     def _move_stopped(self, survey: Survey, uuid: str, owner: Host, target: Host | None) -> Host:
-        """Like request_move(), and return the target. The standby can take a stopped guest over without its owner."""
+        """Request the move of a stopped guest to `target`, by default its standby, and return that host. The owner may
+        be down, because the standby can take a stopped guest over without it.
+        """
         stored, guest = survey.state.guests[uuid], survey.guest(uuid)
         target = target or survey.state.hosts.get(stored.record.standby or "")
         if target == owner:
@@ -448,7 +458,7 @@ class Operations(Procedure):
         return not self._has_lasted(f"switching {uuid}", is_switching) and is_switching
 
     def _cancel_move(self, survey: Survey, uuid: str) -> None:
-        """Keep a guest on its owner. Raises ClusterError if that is drained."""
+        """Cancel any requested switchover of a guest. Raises ClusterError if its owner is drained."""
         stored, guest, owner = survey.state.guests[uuid], survey.guest(uuid), survey.owner(uuid)
         if owner.drain:
             raise ClusterError(f"{owner.name} is drained. {UNCHANGED} Run `checkpointd undrain {owner.name}`.")
@@ -464,7 +474,7 @@ class Operations(Procedure):
         )
 
     def await_movable(self, uuid: str) -> None:
-        """Wait until a guest is protected or cannot be, and report nothing."""
+        """Wait until a guest can be switched over, is stopped, or is stuck. Prints only progress."""
         for survey in self._surveys("A guest is not protected yet, so it is not moved. Repeat this command"):
             guest = survey.guest(uuid)
             if guest.can_move or guest.state is GuestState.STOPPED or self.is_stuck(survey, uuid):
@@ -472,8 +482,8 @@ class Operations(Procedure):
             self._output.progress(f"{guest.name}: {guest.activity}")
 
     def _may_become_protected(self, survey: Survey, uuid: str) -> bool:
-        """Return whether to wait for a guest that has a standby and is not protected. On a busy host, one late
-        checkpoint causes that for a moment.
+        """Return whether a switchover should wait, for up to PATIENCE, for a guest that has a standby and is not
+        protected. On a busy host, one late checkpoint causes that state for a moment.
         """
         guest = survey.guest(uuid)
         settled = (GuestState.PROTECTED, GuestState.SWITCHING, GuestState.STOPPED)
@@ -481,7 +491,7 @@ class Operations(Procedure):
         return is_late and not guest.can_move and not self._has_lasted(f"late checkpoint {uuid}", True)
 
     def pause_of(self, host: Host, uuid: str) -> str:
-        """Format how long the guest's last move to `host` has taken; empty if that is not known."""
+        """Return a suffix such as " (resumed in 0.42 s)" for the guest's last move to `host`; "" if it is unknown."""
         events = self._client.history([host], uuid).events
         last = next((change.duration_ns for _, change in reversed(events) if change.role == "secondary"), None)
         return f" (resumed in {last / SECOND:.2f} s)" if last else ""

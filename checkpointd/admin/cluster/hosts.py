@@ -86,7 +86,7 @@ class JoinRequest:
 
 def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tuple[bool, str]:
     """Make this host a member, or update its entry, URLs and certificates. Return whether any of that has changed, and
-    sentences for the operator. Raises a CheckpointdError, and then nothing was changed, unless it names a new key.
+    sentences for the operator. After a CheckpointdError nothing was changed, unless its message mentions a new key.
     """
     try:
         earlier = Membership.load(state_dir)
@@ -189,7 +189,9 @@ def _last_entry(membership: Membership | None) -> Host | None:
 
 
 def _announce(client: EtcdClient, snapshot: store.Snapshot, membership: Membership, files: Mapping[str, bytes]) -> None:
-    """Prove to `cluster rebuild` that this host has a certificate for the new etcd."""
+    """Write this host's last entry to a restored etcd, which proves to `cluster rebuild` that it has a valid
+    certificate. Also record there if the CA has changed.
+    """
     values = {entry.id: codec.dumps(entry)} if (entry := _last_entry(membership)) else {}
     former = membership.directory / CA_CERTIFICATE
     if files and not (former.exists() and former.read_bytes() == files[CA_CERTIFICATE]):
@@ -199,7 +201,7 @@ def _announce(client: EtcdClient, snapshot: store.Snapshot, membership: Membersh
 
 
 def find(state: ClusterState, name: str) -> Host | None:
-    """Return the host with this name or ID. Raises UsageError if there are several: an intruder can take any name."""
+    """Return the host with this name or ID, if any. Raises UsageError if several match, as after an intruder's join."""
     found = [host for host in state.hosts.values() if name in (host.name, host.id)]
     if len(found) > 1:
         listed = _listed([f"ID {each.id} with the key {each.key!r}" for each in found])
@@ -245,7 +247,9 @@ def _require_same_host(entry: Host, name: str, snapshot: store.Snapshot) -> None
 
 
 def _require_down(client: EtcdClient, host: Host, timeout_factor: float) -> None:
-    """Raise ClusterError if a host is alive. It would not accept this host's key, so no request is sent to it."""
+    """Raise ClusterError if a host that is to be replaced still accepts TCP connections, or renews its heartbeat in
+    etcd. No request is sent to its agent, which would not accept this host's key.
+    """
     running = f"{host.name} is running: {{}}. Nothing was changed. Power it off, or reboot it if it is this machine."
     for address in host.addresses:
         for port in (host.agent_port, host.control_port):
@@ -259,7 +263,9 @@ def _require_down(client: EtcdClient, host: Host, timeout_factor: float) -> None
 
 
 def _complete_replacement(cluster: ClusterStore, host: Host) -> str:
-    """Prepare the overrides, which need a copy of etcd and no record of the old member. Return what remains to do."""
+    """After `join --replace`, store a copy of etcd, and take the old member's ownership records out of the cluster, as
+    `failover --force` needs. Return a message for the operator that lists the guests that need that command.
+    """
     guests = cluster.read().guests.values()
     for records, record in managed_records(cluster.membership.state_dir):
         records.update(record.uuid, Ownership.orphaned)
@@ -409,8 +415,8 @@ def managed_records(state_dir: Path) -> list[tuple[OwnershipStore, Ownership]]:
 
 
 def withdraw(cluster: ClusterStore) -> bool:
-    """Delete this host's entry. Return False if it was removed or replaced before. Raises EtcdError if etcd cannot be
-    changed, and another CheckpointdError if the host still has a role.
+    """Delete this host's entry in etcd. Return False if it was removed or replaced before. Raises EtcdError if etcd
+    cannot be changed, and another CheckpointdError if the host still has a role for a guest.
     """
     membership = cluster.membership
 
@@ -451,7 +457,7 @@ def leave(membership: Membership, run_dir: Path, *, was_member: bool) -> None:
 
 def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool], *, force: bool = False) -> bool:
     """Take another host out of the cluster, and return whether it was a member. `is_up` returns whether its agent
-    replies. `force`: whatever its roles, and also in a frozen cluster. Raises a CheckpointdError.
+    replies. With `force`, it is removed whatever its roles, and also from a frozen cluster. Raises a CheckpointdError.
     """
     known = cluster.read()
     if known.frozen and not force:
@@ -472,7 +478,9 @@ def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool], *, f
 
 
 def _delete(cluster: ClusterStore, changes: Sequence[etcd.Clause], check: Callable[[ClusterState], None]) -> None:
-    """Delete a host unless `check` raises, provided that no guest has changed since the state that it has checked."""
+    """Write the `changes` that delete a host from etcd, unless `check` raises for the current state. If a guest changes
+    between the check and the write, both are repeated.
+    """
     while True:
         if frozen := cluster.read().frozen:
             raise EtcdError(frozen)

@@ -34,7 +34,9 @@ _Withdrawal: TypeAlias = Callable[[Guest, GuestSpec, Problem | None], GuestSpec]
 
 
 class Lifecycle(Procedure):
-    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal."""
+    """Implements the commands that start, stop and reconfigure guests. Each method raises a CheckpointdError if it is
+    refused, or does not reach its goal.
+    """
 
     # ------------------------------------------------------------ stop and cluster shutdown
 
@@ -44,7 +46,7 @@ class Lifecycle(Procedure):
         self._stop(survey, [uuid], force=force, with_cluster=False)
 
     def shut_down_cluster(self, *, force: bool = False) -> None:
-        """Stop all guests until start_cluster()."""
+        """Stop all guests, and mark the running ones so that start_cluster() boots them. `force`: destroy them."""
         survey = self._begin()
         uuids = [self._select(survey, each.uuid) for each in survey.summary.guests]
         self._stop(survey, uuids, force=force, with_cluster=True)
@@ -55,8 +57,9 @@ class Lifecycle(Procedure):
         self._output.line("When they are back, run `checkpointd cluster start`.")
 
     def _begin_shutdown(self, guest: str) -> tuple[Survey, str]:
-        """Return the current state and the guest's UUID. Raises ClusterError if its owner would not receive a request
-        now: the guest may be serving clients, and would shut down at an unknown time.
+        """Return the current state and the UUID of a guest that is to shut down. Raises ClusterError if its owner
+        cannot receive the request now, because the guest may be serving clients, and would shut down at an unknown
+        later time.
         """
         while True:
             survey = self._begin()
@@ -158,7 +161,9 @@ class Lifecycle(Procedure):
     def _await_running(
         self, before: Survey, uuids: Sequence[str], withdraw: _Withdrawal, failures: Sequence[str] = ()
     ) -> None:
-        """Wait for the boot of guests, and then for their protection. `before`: from before the request."""
+        """Wait until the guests have booted, and then until they are protected or cannot be. `before` is the survey
+        from before the request. `withdraw` undoes the request of a guest whose boot is blocked.
+        """
         self._await_each(uuids, "Not started", partial(self._has_booted, before=before, withdraw=withdraw), failures)
         for uuid in uuids:
             self.report_protection(uuid)
@@ -188,9 +193,7 @@ class Lifecycle(Procedure):
     # ------------------------------------------------------------ configure
 
     def configure(self, guest: str, edit: Edit, *, restart: bool = False) -> None:
-        """Change a guest's definition, once its owner and a standby have accepted it. `restart`: required if the guest
-        runs.
-        """
+        """Change a guest's definition once its owner and a standby have accepted it. Needs `restart` if it runs."""
         survey, uuid = self._begin_shutdown(guest)
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
         try:
@@ -238,7 +241,7 @@ class Lifecycle(Procedure):
 
     def _check_added_disks(self, survey: Survey, old: DomainInfo, new: DomainInfo) -> None:
         """Raise VolumeError if the owner's volume of an added disk is stale, or another host has other data at its
-        path. A host that is down keeps its data by the containment rule.
+        path. A host that is down is not checked: a later sync refuses to overwrite data that the owner's copy lacks.
         """
         owner = survey.owner(old.uuid)
         added = self._client.rpc.call(owner, requests.CheckAddedDisks(old, new))
@@ -261,7 +264,9 @@ class Lifecycle(Procedure):
             raise VolumeError("\n  ".join([heading, *findings]))
 
     def _prepare_standby(self, survey: Survey, spec: GuestSpec) -> Host:
-        """Return the standby that has accepted the definition in `spec`, and has created the added volumes."""
+        """Have a standby accept the definition in `spec` and create the added volumes, and return that host. The
+        present or last standby is asked if it is available; otherwise the candidates are.
+        """
         uuid = spec.info.uuid
         owner, last = survey.owner(uuid), survey.state.guests[uuid].record.standby or spec.next_standby
         available = survey.alternatives_to(owner.id)
@@ -292,7 +297,9 @@ class Lifecycle(Procedure):
             raise ClusterError("\n  ".join([f"{heading}:", *failures]))
 
     def _is_blocked(self, survey: Survey, uuid: str) -> bool:
-        """Like is_stuck(), for a guest that shuts down or boots. Neither needs a standby."""
+        """Return whether to stop waiting for a guest's shutdown or boot, because a problem has lasted. Unlike in
+        is_stuck(), a problem of a guest that still runs, such as a missing standby, does not count.
+        """
         owner = survey.state.guests[uuid].record.owner
         host, report = survey.reports.get(owner), survey.report(owner, uuid)
         if host and (host.etcd_problem or report.restored or report.problem in _UNLIMITED_WAITS):

@@ -35,7 +35,7 @@ GUEST_SHUTDOWN_LIMIT: Final = 180.0  # a guest's systemd allows each of its serv
 
 
 class Maintenance(Operations):
-    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal."""
+    """Implements `drain` and `undrain`. Each method raises a CheckpointdError if it is refused or misses its goal."""
 
     # ------------------------------------------------------------ drain
 
@@ -67,7 +67,7 @@ class Maintenance(Operations):
         self._await_drained(survey, host, protected=has_third_host)
 
     def _await_drained(self, before: Survey, host: Host, *, protected: bool) -> None:
-        """Wait until all guests have left a host. `protected`: and are protected, all in the same survey."""
+        """Wait until all guests have left a host. With `protected`, also until all are protected at the same time."""
         owned, unreported = _owned(before, host), set(before.guests_on(host.id))
         for survey in self._surveys(f"The drain of {host.name} is not complete yet"):
             if host.id in survey.state.hosts and survey.state.hosts[host.id].drain in (None, Drain.SHUTDOWN):
@@ -171,7 +171,7 @@ class Maintenance(Operations):
         self._output.line(f"{host.name} runs no guest. Those that have not moved boot when one of their hosts is up.")
 
     def _announce_reboot(self, survey: Survey) -> None:
-        """Mark this host as shutting down, if etcd accepts that now. `undrain` cannot cancel a shutdown."""
+        """Mark this host in etcd as shutting down, unless it is marked already. Without quorum, nothing happens."""
         host = survey.state.hosts.get(self._client.host)
         if host and not host.is_shutting_down and _has_quorum(survey):
             self._latest = survey
@@ -257,8 +257,8 @@ class _ProgressWatch:
 
 
 def _affected(survey: Survey, host: Host) -> list[GuestSummary]:
-    """Return the guests for which a host has or has had a role: an interrupted drain may have left one unprotected.
-    Without the host's report, that may be any guest.
+    """Return the guests that a drain of `host` waits for: those for which it has or has had a role, because an
+    interrupted drain may have left one unprotected. If the host sends no report, return all guests.
     """
     present = survey.guests_on(host.id)
     return [
@@ -305,10 +305,11 @@ def _can_leave(survey: Survey, host: Host) -> bool:
 
 
 def _is_idle(report: HostReport, ending: Container[HostId]) -> bool:
-    """Return whether the agent of a host that powers off has nothing left to complete. `ending`: the hosts that power
-    off too, and so send their guests' last writes.
+    """Return whether the agent of a host that powers off has nothing left to complete. `ending` has the hosts that
+    power off too, whose guests' last writes are still to be received.
 
-    With quorum, it may still take a guest over or back. It cannot shut down a domain that an operator has paused.
+    With quorum, a replica or a handed-over domain counts, because its guest may still move here. A domain that an
+    operator has paused does not, because it cannot shut down.
     """
     for guest in report.guests.values():
         if guest.stored is None:
@@ -321,7 +322,7 @@ def _is_idle(report: HostReport, ending: Container[HostId]) -> bool:
 
 
 def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool) -> str | None:
-    """Describe a guest for which the drain of a host is complete; None: it is not."""
+    """Return the line that reports a guest for which the drain of `host` is complete; None if it is not complete."""
     has_left = _has_left(survey, guest, host) and survey.state.guests[guest.uuid].spec.learner != host.id
     if guest.state is GuestState.STOPPED:
         if has_left and len(guest.copies) == 2:

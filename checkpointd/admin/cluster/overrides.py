@@ -45,9 +45,9 @@ _LIVENESS_POLL: Final = 0.5  # s
 
 
 def ensure_record(membership: Membership, run_dir: Path, name: str) -> None:
-    """If this host owns a guest, or has replaced its owner, and has no record of it, store one with an unknown copy,
-    from the guest's spec. In a pair the start gate does this, but the agent attempts no boot. Raises OwnershipError on
-    any other host without a record, and StateError and HypervisorError.
+    """Recreate a lost ownership record of the guest `name` from its spec, with a copy of unknown state, if this host
+    owns the guest or has replaced its owner. In a pair the start gate does this, but the agent attempts no boot. Raises
+    OwnershipError on any other host without a record, and StateError and HypervisorError.
     """
     state = read_copy(membership) or ClusterState()
     for uuid, guest in state.guests.items():
@@ -81,7 +81,7 @@ def is_in_cluster(membership: Membership, record: Ownership) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class CheckedOverride:
-    """An override that check() has not refused."""
+    """An override that has passed check(). Once it is stored on this host, publish() writes its term to etcd."""
 
     etcd: ClusterStore
     records: OwnershipStore
@@ -91,8 +91,8 @@ class CheckedOverride:
     timeout_factor: int
 
     def publish(self, run_dir: Path) -> str:
-        """Wait until the override is stored on this host, and write its term to etcd if possible. Return the result as
-        in OverrideReport. Raises OwnershipError if it is not stored in time.
+        """Wait until the override is stored on this host, and write its term to etcd if possible. Return the text for
+        OverrideReport.result. Raises OwnershipError if the override is not stored in time.
         """
         forced, published = TermRecord(self._await_term(), self.etcd.membership.host, None, Cause.FORCED), False
         if self.in_etcd:
@@ -120,9 +120,11 @@ class CheckedOverride:
 
 
 def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride | None:
-    """Return None if etcd already names this host as the owner, and the guest runs or is starting. Raise OwnershipError
-    if an override would not help, or if another host that is alive may have the guest. That can take LIVENESS_TIMEOUT.
-    Raises ClusterError if this host cannot become the owner. Changes nothing.
+    """Check with etcd and the other agents that this host may be forced to own a guest. Changes nothing.
+
+    Returns None if no override is needed, because etcd names this host as the owner, and the guest runs or is starting.
+    Raises OwnershipError if an override would not help, or if another host that is alive may have the guest; that can
+    take LIVENESS_TIMEOUT. Raises ClusterError if this host cannot become the owner.
     """
     deadline = time.monotonic() + LIVENESS_TIMEOUT * client.factor
     while time.monotonic() < deadline:
@@ -133,7 +135,9 @@ def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> 
 
 
 class _HostAliveError(OwnershipError):
-    """The guest's other host, or another holder of this host's key, sends no report and was recently alive."""
+    """An override is refused because the guest's other host, or a clone of this one, was recently alive. The check is
+    repeated, because that host may just have been powered off.
+    """
 
 
 def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride | None:
@@ -183,7 +187,7 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
 
 
 def _keeps_replica(owner: HostReport | None, uuid: str) -> bool:
-    """Return whether the owner's agent waits for the standby to take over, which no timeout may end."""
+    """Return whether the owner reports `replica-kept`: it waits, possibly forever, for its standby to take over."""
     guest = owner.guests.get(uuid) if owner else None
     return guest is not None and guest.problem is not None and guest.problem.code == "replica-kept"
 

@@ -1,4 +1,7 @@
-"""Reads this machine's bundle for `cluster join`, and runs its script. bundles.py writes it, and needs cryptography."""
+"""Reads the certificate bundle that `cluster join` is given, and runs its etcd setup script.
+
+This is separate from bundles.py, which writes the bundles, because that needs the module cryptography.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class OwnBundle:
 
     @classmethod
     def read(cls, directory: Path) -> OwnBundle:
-        """Raises UsageError if the directory is not a bundle."""
+        """Read the machine's name and etcd's URLs from a bundle's directory. Raises UsageError if it is no bundle."""
         try:
             name, urls = ((directory / each).read_text(errors="replace").strip() for each in (NAME_FILE, URLS_FILE))
         except OSError as error:

@@ -49,8 +49,8 @@ _CONFLICT: Final = "An agent or another command has just changed the same entry.
 
 
 class RepeatedFailures:
-    """Detects that the attempts to protect one guest keep failing, although each begins like a sync. Pure; times are
-    seconds.
+    """Detects that the agents' attempts to protect one guest keep failing, so that a command stops waiting. The guest's
+    state does not show that, because each attempt begins like a sync. Pure; times are seconds.
     """
 
     def __init__(self, patience: float) -> None:
@@ -58,7 +58,7 @@ class RepeatedFailures:
         self._seen: dict[Failure, float] = {}  # when each was first reported
 
     def observe(self, failure: Failure | None, now: float) -> bool:
-        """Take GuestSummary.last_failure. Return whether to stop waiting."""
+        """Record the guest's last failure in a survey. Return whether so many have occurred that waiting is futile."""
         if failure is None:
             return False
         latest = self._seen.setdefault(failure, now)
@@ -67,7 +67,9 @@ class RepeatedFailures:
 
 
 class Procedure:
-    """The base class of the commands. An instance serves one run, as a context manager."""
+    """The base class of the cluster's commands, with the steps that change etcd and wait for the agents. An instance
+    serves one run, as a context manager that adds to any error what the agents continue to do.
+    """
 
     def __init__(self, client: ClusterClient, output: Output, deadline: Deadline) -> None:
         self._client, self._output, self._deadline = client, output, deadline
@@ -110,8 +112,8 @@ class Procedure:
     # ------------------------------------------------------------ protection
 
     def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, trial: bool = False) -> Host:
-        """Return the first candidate that accepts the guest as its standby, and has created its volumes. `trial`: it
-        has removed them again.
+        """Return the first candidate that accepts the guest as its standby, and has created its volumes. Only `wanted`
+        is asked, if given. In a `trial`, the hosts remove the volumes again. Raises RefusedError or ClusterError.
         """
         sparse = self._client.rpc.call(owner, requests.SparseDisks(spec.info)) if spec.info.disks else {}
         source = self._client.rpc.call(owner, requests.ReadPairState(spec.info.uuid)).lineage if trial else None
@@ -177,7 +179,9 @@ class Procedure:
     def _update(
         self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None, record: TermRecord | None = None
     ) -> None:
-        """Replace the spec that is in `survey`. `record`: only if the guest still has this one."""
+        """Replace the guest's spec in etcd with `new`, if it is still as in `survey`, apart from the progress of a
+        move. With `record`, the guest must also still have that record. Raises ClusterError after a conflict.
+        """
         old = survey.state.guests[uuid].spec
 
         def write() -> bool:
@@ -194,8 +198,8 @@ class Procedure:
         self._output.changed |= new != old
 
     def _modify(self, survey: Survey, uuid: str, change: Callable[[Guest], GuestSpec]) -> GuestSpec:
-        """Apply `change` to the guest as it is in etcd now, atomically with respect to its record. Return its spec.
-        The caller sets Output.changed.
+        """Read the guest from etcd, and write the spec that `change` returns for it; retry if its spec or record
+        changes meanwhile. Return the new spec. The caller sets Output.changed.
         """
         store = self._client.store
         for _ in range(WRITE_ATTEMPTS):
@@ -209,8 +213,8 @@ class Procedure:
     def _commit(
         self, survey: Survey, new: GuestSpec | Host, write: Callable[[], bool], prepared: Host | None = None
     ) -> None:
-        """Call `write`, which returns whether etcd has the entry `new` afterwards. Raises ClusterError if it has not.
-        `prepared`: the host that _admit() has returned.
+        """Call `write` to store the spec or host entry `new` in etcd, and wake the agents. Raises ClusterError if
+        `write` returns False. `prepared` is the host that has created volumes in _admit(), which that error mentions.
         """
         etcd = self._client.store.client
         failed_attempts = etcd.failed_attempts
@@ -225,7 +229,7 @@ class Procedure:
             raise ClusterError(f"A reply from etcd was lost, so the change may have been applied. {_CONFLICT}")
 
     def _requested(self, survey: Survey, entry: GuestSpec | Host) -> None:
-        """Record an entry for __exit__(), and wake the agents."""
+        """Record that this command has made a request in `entry`, so that a later error reports it. Wake the agents."""
         if isinstance(entry, Host):
             self._hosts[entry.id] = entry
         else:
@@ -236,7 +240,7 @@ class Procedure:
 
     @property
     def interval(self) -> float:
-        """The s between two polls."""
+        """The seconds between two polls, which grow from POLL to LONG_POLL while the command runs."""
         return min(max(POLL, POLL_SHARE * (time.monotonic() - self._started)), LONG_POLL) * self._client.factor
 
     def _surveys(self, incomplete: str) -> Iterator[Survey]:
@@ -247,8 +251,8 @@ class Procedure:
             self._deadline.sleep(self.interval, f"{incomplete}.")
 
     def poll(self, incomplete: str) -> Survey | None:
-        """Return the current state, or None while etcd is lost or frozen. After PATIENCE, that raises ClusterError with
-        the text `incomplete`.
+        """Return the current state, or None while etcd is unavailable or frozen. Once that has lasted for PATIENCE,
+        raise a ClusterError that begins with the text `incomplete`.
         """
         survey = self._client.survey()
         self._is_frozen = survey.state.frozen is not None
@@ -263,8 +267,8 @@ class Procedure:
         return survey
 
     def is_stuck(self, survey: Survey, uuid: str) -> bool:
-        """Return whether the guest has made no progress for PATIENCE and the agents have reported why, or whether
-        their attempts keep failing.
+        """Return whether a command should stop waiting for a guest: it has had a problem and made no progress for
+        PATIENCE, or the agents' attempts to protect it keep failing.
         """
         guest = survey.guest(uuid)
         if guest.state is GuestState.PROTECTED:
@@ -301,7 +305,9 @@ def is_waiting(problem: Problem) -> bool:
 
 
 def _with_progress_of(source: GuestSpec, spec: GuestSpec) -> GuestSpec:
-    """Return `spec` with the fields in which the owner records a move. Their changes conflict with no request."""
+    """Return `spec` with the values that `source` has in the fields in which the owner records the progress of a move.
+    A change of those fields conflicts with no command's request.
+    """
     return replace(spec, learner=source.learner, move_term=source.move_term, left_hosts=source.left_hosts)
 
 

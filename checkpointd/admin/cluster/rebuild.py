@@ -32,7 +32,7 @@ _RETRY: Final = "Then repeat `checkpointd cluster rebuild`."
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
-    """What the hosts have."""
+    """The input of a rebuild: the reports of the hosts that have replied, and their copies of etcd."""
 
     reports: Mapping[HostId, HostReport]  # of the hosts that have replied
     copies: Mapping[HostId, ClusterState]  # their copies of etcd
@@ -62,8 +62,9 @@ class Plan:
 def plan(
     found: ClusterState, evidence: Evidence, *, restored: bool, admitted: Mapping[HostId, Host] | None = None
 ) -> Plan:
-    """Decide what to write. `found`: the content of etcd. Unless it was `restored`, it is trusted, and only frozen
-    guests and overrides are decided. `admitted`: the only possible hosts; None: the copies decide.
+    """Decide the new content of etcd, whose present content is `found`. Unless etcd was `restored`, that content is
+    trusted, and only frozen guests and overrides are decided. `admitted` limits the hosts of the new cluster; if it is
+    None, they are taken from the hosts' copies of etcd.
     """
     hosts = _hosts(found, evidence, admitted) if restored else found.hosts
     reports = {host: report for host, report in evidence.reports.items() if host in hosts}
@@ -82,8 +83,8 @@ def plan(
 
 
 def _hosts(found: ClusterState, evidence: Evidence, admitted: Mapping[HostId, Host] | None) -> dict[HostId, Host]:
-    """Return the admitted hosts, or else those in this host's copy, in their copies, and so on. A host is skipped if
-    any copy has its removal, so it can name neither itself nor another.
+    """Return the hosts of the rebuilt cluster: the `admitted` ones, or else those in this host's copy of etcd, in their
+    copies, and so on. A host whose removal any copy records is skipped, so it can add neither itself nor another.
     """
     copies = evidence.copies
     removed = {host for state in (found, *copies.values()) for host in state.removed}
@@ -99,7 +100,7 @@ def _hosts(found: ClusterState, evidence: Evidence, admitted: Mapping[HostId, Ho
 
 
 class _Decision:
-    """The plan for one guest."""
+    """Decides one guest's spec and record in the rebuilt etcd, or that the guest stays frozen."""
 
     def __init__(
         self, uuid: str, found: ClusterState, evidence: Evidence, names: Mapping[HostId, str], restored: bool
@@ -182,14 +183,16 @@ class _Decision:
         return set()
 
     def _unforced(self) -> TermRecord | None:
-        """Return a record for etcd that decides no conflict: its latest one, as far as that is known."""
+        """Return the latest record that etcd is known to have had. Writing it favours neither host of a conflict."""
         known = [copy.record for copy in self._copies.values()]
         if self._in_etcd and not self._restored:
             known.append(self._in_etcd.record)
         return max(known, key=lambda record: record.term, default=None)
 
     def _after_intents(self, latest: TermRecord) -> TermRecord:
-        """Use up the term of a stored intent. etcd may have applied it, so the term must not get another record."""
+        """Return `latest`, or a later record if its owner or standby has stored an intent. The former etcd may have
+        applied that compare-and-swap, so its term must not be given to a different record.
+        """
         if self._has_intent(latest.owner, latest):
             return self._assigned_to(latest.owner)
         if latest.standby and self._has_intent(latest.standby, latest):
@@ -254,7 +257,9 @@ def gather(
     is_eligible: Callable[[HostId], bool],
     timeout: float | None,
 ) -> Evidence:
-    """Query these hosts, and all further ones that their copies name, provided that they are eligible."""
+    """Collect the reports and the copies of etcd from these hosts, and from all further hosts that those copies name.
+    Only hosts that `is_eligible` accepts are queried. `timeout` is in s per reply.
+    """
     reports: dict[HostId, HostReport] = {}
     copies: dict[HostId, ClusterState] = {}
     asked: set[Host] = set()
@@ -273,14 +278,18 @@ def gather(
 
 
 def _admitted(snapshot: store.Snapshot) -> dict[HostId, Host] | None:
-    """Return the hosts that have joined a restored etcd, if it has a new CA: it may serve to expel the others."""
+    """Return the hosts that have joined a restored etcd, if it has a new CA; otherwise None. Only those hosts stay in
+    the cluster, because the purpose of the new CA may be to expel the others.
+    """
     prefix, values = store.joined_key(snapshot.cluster_id, ""), snapshot.values
     joined = (store.decode(Host, key, values) for key in values if key.startswith(prefix) and values[key])
     return {host.id: host for host in joined if host} if prefix + store.NEW_CA in values else None
 
 
 def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None = None) -> Plan | None:
-    """Write the plan(), and return it; None: there was nothing to rebuild. `timeout`: s for each reply of an agent.
+    """Rebuild the content of etcd from the hosts, and return the Plan that was written; None if nothing needed it.
+    `timeout` is in s for each reply of an agent. Raises ClusterError. The cluster is unfrozen by the last transaction,
+    so an interrupted run can be repeated.
 
     Raises ClusterError. The cluster is unfrozen by the last transaction, so an interrupted run can be repeated.
     """

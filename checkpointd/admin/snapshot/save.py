@@ -40,9 +40,9 @@ def save(
     stay: bool,
     progress: Callable[[int, int], None],
 ) -> SaveResult:
-    """Write an attached domain as a plain stream: pre-copy, then one pause. With `stay`, the guest stays suspended in
-    the saved state until the domain is closed. Raises like SnapshotWriter.begin(). After an error the guest resumes, at
-    the latest when the domain is closed.
+    """Pass an attached domain's image to `write`, as a migration stream: pre-copy, then one pause. With `stay`, the
+    guest stays suspended in the saved state until the domain is closed. Raises like SnapshotWriter.begin(). After an
+    error the guest resumes, at the latest when the domain is closed.
     """
     nbytes = 0
 

@@ -41,7 +41,7 @@ class PrecopyBudget:
     """
 
     def __init__(self, arena_pages: int, max_pages: int) -> None:
-        """`max_pages`: how many pages all iterations together may stage."""
+        """`arena_pages` is what one pause can copy, and `max_pages` what all iterations together may copy."""
         self.staged = 0  # pages, by all iterations
         self._max_pages = max_pages
         # Suspend the guest once this few pages are left. The pages that it dirties until then must also fit.
@@ -63,7 +63,7 @@ class PrecopyBudget:
 
 
 class SnapshotWriter:
-    """Passes the memory of one attached domain to `write`. Not thread-safe.
+    """Captures the memory of an attached domain, and passes it to `write` as a migration stream. Not thread-safe.
 
     No dirty page is lost (invariant 3): there is one arena, and its pages are written before their dirty bits are
     cleared. After a failure the stream ends within an epoch, which no receiver accepts.
@@ -77,7 +77,7 @@ class SnapshotWriter:
         *,
         progress: Callable[[int, int], None] = lambda done, total: None,
     ) -> None:
-        """`progress` is called with (pages copied, pages of RAM) during pre-copy."""
+        """Allocate the arena. During pre-copy, `progress` is called with the pages copied and the pages of RAM."""
         info = domain.info
         self._domain = domain
         self._stream = RemusStream(write)
@@ -152,8 +152,8 @@ class SnapshotWriter:
         self._stream.end(arena.context, arena.devices)
 
     def maintain(self) -> None:
-        """Run MemoryCapture.maintain() between two epochs. Raises HypervisorError if the guest has ended, or if its
-        devices or memory map no longer match the stream's configuration.
+        """Do the memory capture's periodic work between two epochs. Raises HypervisorError if the guest has ended, or
+        if its devices or memory map no longer match the stream's configuration.
         """
         with suppress(HypervisorError):  # the next pause reports a persistent error
             self._memory.maintain()
