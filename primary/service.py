@@ -775,8 +775,7 @@ class PrimaryService:
             self._read_output()  # COLO releases output between acks, so only a reading shows its wait
 
     def _read_statistics(self) -> None:
-        self._stats.mappings(self._memory.mappings.stats())
-        self._stats.lag(self._machine.epoch, self._machine.acked_epoch)
+        self._metrics.mappings(self._memory.mappings.stats())
         self._stats.disks(self._checkpointer.to_copy)
         self._read_output()
         self._check_storage()

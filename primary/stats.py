@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import LatencyLimit, PrimaryDiskStatus, PrimaryStatus, ScrubStatus
 from checkpointd.daemon.units import format_size
-from checkpointd.native import CaptureResult, MappingStats
+from checkpointd.native import CaptureResult
 from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.util.clock import MONOTONIC, Clock
 
@@ -135,7 +135,6 @@ class PrimaryStats:
         self._staged_at: dict[int, int] = {}  # when each epoch was staged (ns), until its ack
         self._acked_of: int | None = None  # when the last acked epoch was staged (ns)
         self._dirty = 0  # dirty pages of the last epoch
-        self._mapped_bytes = 0
         self._output: OutputStats | None = None  # the last reading of the output buffer
         self._dropped: dict[str, int] = {}  # total dropped packets per interface
         self._dropped_at: int | None = None  # when the last drop was detected (ns)
@@ -175,14 +174,12 @@ class PrimaryStats:
             dirty_pages=self._dirty,
             copied_pages=self.copied,
             ram_pages=self._ram_pages,
-            mapped_bytes=self._mapped_bytes,
             disks=replace(self._disks, sent_bytes=self._disks_sent) if self._disks.bytes else None,
             output_waiting_ns=self.output_waiting(),
             output_buffered_packets=output.buffered_packets if output else None,
             output_buffered_bytes=output.buffered_bytes if output else None,
             output_limit_bytes=output.limit_bytes if output else None,
             output_repairs=output.repairs if output else 0,
-            output_dropped=sum(self._dropped.values()),
             output_dropped_by_interface=dict(self._dropped),
             output_dropped_age_ns=None if dropped_at is None else now - dropped_at,
         )
@@ -202,7 +199,7 @@ class PrimaryStats:
         self._staged_at[epoch] = self._clock()
 
     def precopied(self, outcome: CaptureResult) -> None:
-        self._metrics.precopy_iteration(outcome)
+        self._metrics.precopy_iteration()
         done = outcome.written - outcome.gone + outcome.known
         self.copied = min(self.copied + done, self._ram_pages)
 
@@ -242,15 +239,9 @@ class PrimaryStats:
 
     # ------------------------------------------------------------ periodic readings
 
-    def lag(self, epoch: int, acked_epoch: int | None) -> None:
-        """Record how many epochs the replica is behind. `epoch` is the one that is being captured."""
-        if acked_epoch is not None:
-            self._metrics.lag(epoch - 1 - acked_epoch)  # `committed` is as old as the last heartbeat
-
     def disks(self, to_copy: int) -> None:
         """Record how many bytes the disk resync has left. A block that the guest has rewritten may count twice."""
         self._disks = replace(self._disks, out_of_sync_bytes=min(to_copy, self._disks.bytes))
-        self._metrics.disks_out_of_sync(to_copy)
 
     def wrote(self, nbytes: int) -> None:
         """Record the disk bytes of a part."""
@@ -261,10 +252,6 @@ class PrimaryStats:
         if found != self._disks.scrub:
             self._disks = replace(self._disks, scrub=found)
             self._metrics.scrubbed(found)
-
-    def mappings(self, stats: MappingStats) -> None:
-        self._mapped_bytes = stats.mapped_bytes
-        self._metrics.mappings(stats)
 
     def output(self, stats: OutputStats, dropped: dict[str, int]) -> None:
         """Record a reading of the output buffer. `dropped`: total dropped packets per interface. Raises one alarm for

@@ -162,7 +162,6 @@ class EngineReporter:
             interval_ns=scheduler.interval_ns,
             early_epochs={str(trigger): count for trigger, count in scheduler.early.items()},
             sent_bytes=self._sender.sent_bytes,
-            staged_bytes=self._sender.staged_bytes,
             secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
             colo=colo and replace(colo, vm_lost_ns=aged(colo.vm_lost_ns, age_ns)),
         )
@@ -281,7 +280,6 @@ class EngineReporter:
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
             throttle=throttle and replace(throttle, missing_buffer_bytes=self._buffers.shortage * PAGE_SIZE),
-            buffer_bytes=self._buffers.held * PAGE_SIZE,
             sync=self._sync.status(),
             colo=colo,
         )

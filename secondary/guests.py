@@ -276,7 +276,6 @@ class GuestTable:
         if previous is None:
             metrics.follow_snapshot(partial(self._read_snapshot, uuid))
             metrics.follow_split_brain(partial(self._has_conflict, uuid))
-        metrics.lag(status.uncommitted)
         self._snapshots[uuid] = StatusSnapshot(
             status=replace(status, reserved_bytes=source.ram_pages * PAGE_SIZE),
             alarms=metrics.alarms,

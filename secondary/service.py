@@ -238,7 +238,6 @@ class SecondaryService:
         return SecondaryStatus(
             domains=tuple(self._guests.statuses()),
             unsafe=unsafe_settings(self._options.unsafe),
-            receive_buffer=self._buffer.maximum(len(self._guests.drivers)),
             receive_buffer_used=self._buffer.used,
             retained_bytes=self.retentions.sizes(),
             dropped=dict(self._dropped),
@@ -530,5 +529,4 @@ class SecondaryService:
         self._guests.tick()
         self._drills.tick()
         self._learners.tick()
-        self._metrics.receive_buffer(self._buffer.used)
         self._metrics.auth_failures(self._server.denied)

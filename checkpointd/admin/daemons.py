@@ -1,7 +1,4 @@
-"""Queries the daemons on this host.
-
-The comment on each field of DaemonStatus is its description in the reference manual.
-"""
+"""Queries the daemons on this host."""
 
 from __future__ import annotations
 

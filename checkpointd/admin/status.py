@@ -36,7 +36,7 @@ from checkpointd.util.domain_info import ArbiterKind, DomainState
 from checkpointd.util.errors import HypervisorError, StateError, UsageError, problem_of
 from checkpointd.util.problem import Problem, ProblemCode
 
-SCHEMA: Final = 6  # of `status --json`; increases when a field is removed or changes its meaning
+SCHEMA: Final = 6  # of `status --json`; increases when a stable field is removed or changes its meaning
 ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
 EXPIRY_WARNING: Final = 30 * 86400  # s before a certificate expires; time for a renewal in working hours
 # The reasons with which a secondary reports that protection was ended by request, and not by a fault.
@@ -67,7 +67,7 @@ class Status:
     hosts: tuple[HostSummary, ...]  # the members of the cluster or else this host, then the peers of this host
     guests: tuple[GuestSummary, ...]  # by name
     former_guests: tuple[str, ...]  # the names of guests whose protection was ended; they are listed only on request
-    daemons: tuple[DaemonStatus, ...]  # the replies of the daemons on this host
+    daemons: tuple[DaemonStatus, ...]  # diagnostic: the replies of the daemons on this host
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,8 +123,8 @@ class GuestSummary:
     copies: tuple[str, ...] = ()  # of a stopped guest in a cluster: the hosts that are up, and have verified its disks
     recent_crashes: int = 0  # in a cluster: its crashes since it last ran for 10 minutes
     options: tuple[str, ...] = ()  # the flags that were given to `protect`
-    primary: PrimaryStatus | None = None  # the guest on its primary; in a pair, only if that runs on this host
-    replica: ReplicaStatus | None = None  # the guest on its secondary; in a pair, only if that runs on this host
+    primary: PrimaryStatus | None = None  # diagnostic: its primary's status; in a pair, only on that host
+    replica: ReplicaStatus | None = None  # diagnostic: its secondary's status; in a pair, only on that host
 
     @property
     def roles(self) -> list[GuestStatus]:

@@ -48,11 +48,11 @@ class DrillSettings:
 class DrillResult:
     """The result of `checkpointd drill`."""
 
-    outcome: DrillOutcome  # `passed` or `failed`; in the command's own output also `aborted`
+    outcome: DrillOutcome  # `passed`, `failed` or `aborted`
     time: float  # Unix time of its start
-    duration_ns: int  # until the copy was removed
-    epoch: int | None = None  # that was copied
-    evidence: str = ""  # that the copy has run
+    duration_ns: int  # from its start until the copy was removed
+    epoch: int | None = None  # the epoch of the replica that was copied
+    evidence: str = ""  # what shows that the copy has run, as text
     probed: bool = False  # whether a probe has succeeded
     problem: Problem | None = None  # why the drill has not passed
 

@@ -6,6 +6,7 @@ Epoch numbers and pfns are never labels, because they are unbounded. At ten epoc
 gauge samples one epoch in 150; counters and histograms cover all.
 
 The series of a guest's state are derived from its StatusSnapshot at each scrape. The others are set by a method here.
+A metric is stable only if an alert, a panel or a guide uses it (docs/reference/compatibility.md).
 """
 
 from __future__ import annotations
@@ -158,7 +159,6 @@ class GuestMetrics(Metrics, Generic[Status]):
             "last_committed_timestamp_seconds", "Time of the last commit; absent before the first."
         )
         self._committed_at.set(NEVER)
-        self._lag = self._gauge("lag_epochs", "Epochs that are not in the replica yet.")
         self._storage_stalled = self._gauge(
             "storage_stalled_seconds", "How long I/O to one of the guest's local volumes has been stalled."
         )
@@ -223,9 +223,6 @@ class GuestMetrics(Metrics, Generic[Status]):
         self._commit.observe(nanoseconds / NS)
         self._committed_at.set(self._clock())
 
-    def lag(self, epochs: int) -> None:
-        self._lag.set(epochs)
-
     def storage_stalled(self, seconds: float) -> None:
         self._storage_stalled.set(seconds)
 
@@ -265,7 +262,6 @@ FAILOVER_REASONS = ("peer-timeout", "engine-lost")
 SECONDARY_VM_STATES = ("none", "creating", "rolling-back", "comparing", "diverged", "failed")
 FENCE_RESULTS = ("fenced", "failed")
 MAPPING_EVENTS = ("hits", "misses", "evicted", "invalidated")
-PAGE_KINDS = ("data", "delta", "zero", "unpopulated", "unchanged")
 
 
 class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
@@ -293,15 +289,6 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             "checkpointd_epoch_dirty_pages", "Dirty pages per epoch.", buckets=PAGES, registry=self.registry
         )
         self._cleans = self._counter("dirty_log_cleans", "Checkpoints that write-protected all pages again.")
-        self._dirty_total = self._counter("dirty_pages", "Dirty pages captured.")
-        self._pages = each(
-            self._counter(
-                "staged_pages",
-                "Pages staged, by kind. Only `data` pages are sent in full; `unchanged` pages are not sent.",
-                "kind",
-            ),
-            PAGE_KINDS,
-        )
         self._sent = self._counter("sent_bytes", "Bytes of epochs sent.")
         self._uncompressed = self._counter("uncompressed_bytes", "Bytes of epochs after deltas, before compression.")
         self._iterations = self._counter("precopy_iterations", "Pre-copy iterations.")
@@ -313,7 +300,6 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             ).items()
         }
         self._mapped = self._gauge("mapped_bytes", "Guest memory kept mapped.")
-        self._out_of_sync = self._gauge("disk_out_of_sync_bytes", "Bytes of the guest's disks that await resync.")
         self._repairs = ExternalCounter(
             self._counter("disk_scrub_repairs", "MiB of replica disks that were unreadable and were resent.")
         )
@@ -323,9 +309,6 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             "output_delay", "Time from the end of an epoch to its output release.", buckets=DELAY_SECONDS
         )
         self._max_delay = self._gauge("output_max_delay_seconds", "The value of --max-output-delay; 0 means unlimited.")
-        self._buffered_packets = self._gauge(
-            "output_buffered_packets", "Packets that await the acknowledgement of their epoch."
-        )
         self._buffered_bytes = self._gauge("output_buffered_bytes", "Bytes of buffered packets.")
         self._buffer_limit = self._gauge("output_limit_bytes", "Size of the output buffer. Excess packets are dropped.")
         self._buffering = self._gauge(
@@ -384,9 +367,8 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         yield _family_of(
             GaugeMetricFamily, "latency_limit", "1 for what determines the wait of output.", "limit", limits
         )
-        used, allowed = (status.overhead, status.overhead_limit) if status else (None, None)
-        yield _gauge_of("overhead_ratio", "The guest's pauses and its primary's CPU time, in CPUs.", used or 0)
-        yield _gauge_of("overhead_limit_ratio", "The guest's part of --max-overhead; 0 with --interval.", allowed or 0)
+        overhead = status.overhead if status else None
+        yield _gauge_of("overhead_ratio", "The guest's pauses and its primary's CPU time, in CPUs.", overhead or 0)
 
     def _collect_light_epochs(self, status: LightEpochStatus | None) -> Iterator[Metric]:
         epochs = status or LightEpochStatus()
@@ -423,7 +405,6 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             "reason",
             {colo.reason.code: 1} if colo.reason else {},
         )
-        yield CounterMetricFamily("checkpointd_colo_fallbacks", "Fallbacks from COLO to Remus.", colo.fallbacks)
         yield _family_of(
             CounterMetricFamily,
             "colo_released_packets",
@@ -455,22 +436,12 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             self._dirty.observe(result.dirty if result.status else result.written)
         if result.status > 0:  # the dirty set does not fit an arena
             self._epochs["too-large"].inc()
-        self._staged(result)
 
     def dirty_log_cleaned(self) -> None:
         self._cleans.inc()
 
-    def precopy_iteration(self, result: CaptureResult) -> None:
+    def precopy_iteration(self) -> None:
         self._iterations.inc()
-        self._staged(result)
-
-    def _staged(self, result: CaptureResult) -> None:
-        # Not `result.dirty`, which includes the pages that are left for the next capture.
-        self._dirty_total.inc(result.written + result.known)
-        counts = result.pages, result.deltas, result.zeros, result.gone, result.known + result.unchanged
-        for kind, pages in zip(PAGE_KINDS, counts, strict=True):
-            if pages:
-                self._pages[kind].inc(pages)
 
     def failed(self) -> None:
         """Count a pause or pre-copy iteration that failed. Its pages stay dirty."""
@@ -490,9 +461,6 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
 
     def sent(self, nanoseconds: int) -> None:
         self._send_time.observe(nanoseconds / NS)
-
-    def disks_out_of_sync(self, nbytes: int) -> None:
-        self._out_of_sync.set(nbytes)
 
     def scrubbed(self, scrub: ScrubStatus) -> None:
         self._repairs.set(scrub.repaired)
@@ -521,7 +489,6 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
 
     def output(self, stats: OutputStats, dropped: Mapping[str, int]) -> None:
         """Record the content of the output buffer, and the total of dropped packets for each interface."""
-        self._buffered_packets.set(stats.buffered_packets)
         self._waited.set(stats.waited_ns / NS)
         self._buffered_bytes.set(stats.buffered_bytes)
         self._buffer_limit.set(stats.limit_bytes)
@@ -546,7 +513,6 @@ class SecondaryMetrics(Metrics):
             self._counter("auth_failures", "Connections rejected for an untrusted key or an unknown session.")
         )
         self._bad_frames = self._counter("bad_frames", "Frames that violated the protocol.")
-        self._receive_buffer = self._gauge("receive_buffer_bytes", "Memory used by incoming epochs.")
         self.registry.register(self)
 
     def collect(self) -> Iterator[Metric]:
@@ -571,9 +537,6 @@ class SecondaryMetrics(Metrics):
     def bad_frame(self) -> None:
         self._bad_frames.inc()
 
-    def receive_buffer(self, size: int) -> None:
-        self._receive_buffer.set(size)
-
     def name(self, uuid: str, name: str) -> None:
         """Set the `domain` label of a guest."""
         self._names[uuid] = name
@@ -591,7 +554,6 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
     def __init__(self, uuid: str, states: Sequence[RoleState], clock: Callable[[], float]) -> None:
         super().__init__(states, clock)
         self._uuid = uuid
-        self._received = self._counter("received_bytes", "Bytes of epochs received.")
         self._epochs = each(self._counter("epochs", "Epochs, by result.", "result"), ("committed", "discarded"))
         self._audited = self._counter("audit_pages", "Pages compared after a commit.")
         self._mismatches = self._counter(
@@ -612,11 +574,6 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
         self._fences = each(self._counter("fence_attempts", "Fencing attempts, by result.", "result"), FENCE_RESULTS)
         self._delta_rejected = self._counter(
             "delta_parts_rejected", "Parts whose delta base did not match. Each causes a full sync."
-        )
-        self._rollback = self._seconds(
-            "secondary_vm_rollback",
-            "Time from the start of a rollback until the secondary VM accepts input.",
-            buckets=DELAY_SECONDS,
         )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
@@ -654,33 +611,19 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
             "Time of the last drill that has passed or failed on this host; 0 before the first.",
             drill.time if drill else 0,
         )
-        yield _gauge_of("replica_bytes", "Size of the memory replica.", status.replica_bytes if status else 0)
         yield from self._collect_disks(status.disks if status and status.disks else ReplicaDiskStatus(state="unknown"))
 
     def _collect_disks(self, disks: ReplicaDiskStatus) -> Iterator[Metric]:
-        yield _gauge_of("disks_synced_epoch", "The last epoch written to the replica volumes.", disks.epoch or 0)
-        yield _gauge_of(
-            "disks_resynced_bytes", "Bytes that are in sync during a disk resync.", disks.resynced_bytes or 0
-        )
         yield _gauge_of("disks_journal_ratio", "Used fraction of the disk journal.", disks.journal_used or 0)
-        yield _gauge_of(
-            "disks_undo_log_bytes", "Size of the undo log of the current disk resync.", disks.undo_log_bytes or 0
-        )
         yield _gauge_of(
             "disks_undo_log_overflowed",
             "1 if the replica disks are inconsistent and the resync cannot be rolled back.",
             disks.undo_log == "overflowed" and disks.state != "in-use",
         )
 
-    def rollback(self, nanoseconds: int) -> None:
-        self._rollback.observe(nanoseconds / NS)
-
     def internal_error(self) -> None:
         self._internal_error_at.set(self._clock())
         self.alarm()
-
-    def received(self, size: int) -> None:
-        self._received.inc(size)
 
     def committed(self, nanoseconds: int) -> None:
         self._epochs["committed"].inc()

@@ -1,7 +1,8 @@
 """The status that daemons report through the control socket, and that `checkpointd status --json` prints.
 
-These classes are a public interface. The comment on each field is its description in the reference manual. A daemon
-may be older than the CLI that queries it, so decoding is lenient and a new field needs a default.
+The agent and the commands act on these fields. For any other reader they are diagnostic, so any release can change
+them (docs/reference/compatibility.md). A daemon may be older than the CLI or the agent that queries it, so decoding is
+lenient and a new field needs a default.
 """
 
 from __future__ import annotations
@@ -352,19 +353,15 @@ class PrimaryStatus(GuestStatus):
     last_failure: Failure | None = None  # the last failure of a sync or of its checkpoint, until the guest is protected
     dirty_pages: int | None = None  # pages changed in the last epoch
     copied_pages: int = 0  # progress of the full sync of memory
-    buffer_bytes: int | None = None  # the size of its checkpoint buffers and delta cache, which follow its working set
-    mapped_bytes: int | None = None  # guest memory that is kept mapped
     output_buffering: bool = False  # whether network output is buffered until it is acknowledged
     output_waiting_ns: int = 0  # how long the oldest buffered output has been waiting
     output_buffered_packets: int | None = None  # packets in the output buffer
     output_buffered_bytes: int | None = None  # their size
     output_limit_bytes: int | None = None  # `--output-buffer`
     output_repairs: int = 0  # how often a tc filter or tap was restored after another program changed it
-    output_dropped: int = 0  # packets dropped because the output buffer was full
-    output_dropped_by_interface: Mapping[str, int] = field(default_factory=dict)  # the same for each interface
+    output_dropped_by_interface: Mapping[str, int] = field(default_factory=dict)  # packets lost to a full buffer
     output_dropped_age_ns: int | None = None  # time since the last drop
-    sent_bytes: int = 0  # epoch data sent
-    staged_bytes: int = 0  # the same before compression
+    sent_bytes: int = 0  # epoch data sent, after compression
     peer_lost: bool = False  # the secondary has timed out, or does not accept a session
     standby_ready: bool = False  # whether the secondary's last heartbeat has confirmed that it could fail over
     standby_slow: bool = False  # whether the secondary keeps acknowledging epochs later than their size explains
@@ -403,7 +400,6 @@ class ReplicaDiskStatus:
     resynced_bytes: int | None = None  # progress of the resync; null if none is running
     journal_used: float | None = None  # used fraction of the journal
     undo_log: str = "none"  # whether a resync can be rolled back: `active`, `overflowed`, or `none` (also initial sync)
-    undo_log_bytes: int | None = None  # size of the undo log
 
 
 @serializable
@@ -414,7 +410,6 @@ class SecondaryVmStatus:
     state: str  # `none`, `creating`, `rolling-back`, `comparing`, `diverged` or `failed`
     base: int | None = None  # the epoch of its last rollback
     rollback_ns: int | None = None  # duration of that rollback
-    divergence: str | None = None  # the cause, in the state `diverged`
     problem: Problem | None = None  # the cause, in the state `failed`
     lost: Problem | None = None  # it has ended after an output ack, so the guest's memory is unprotected; else null
     lost_ns: int | None = None  # for how long that has been so
@@ -430,7 +425,6 @@ class ReplicaStatus(GuestStatus):
     handover: bool = False  # whether the primary has handed the guest over at the replica's epoch
     syncs_ahead: int = 0  # the syncs to this secondary for which that of the guest waits
     owner_ready: bool = False  # whether the primary's last heartbeat has confirmed that it protects the guest
-    uncommitted: int = 0  # acknowledged epochs that are not in the replica yet
     last_heartbeat_age_ns: int | None = None  # time since the last message from the primary
     stalls: int = 0  # how often the secondary itself stalled, and so could not measure the peer timeout
     link_down: bool = False  # whether the primary reports that one of several links has failed
@@ -471,7 +465,6 @@ class SecondaryStatus:
     role: Literal["secondary"] = "secondary"
     domains: tuple[ReplicaStatus, ...]
     unsafe: tuple[Problem, ...] = ()
-    receive_buffer: int = 0  # bytes
     receive_buffer_used: int = 0  # bytes
     # The memory that is kept for each guest's next replica (secondary/replica/retention.py), by UUID.
     retained_bytes: Mapping[str, int] = field(default_factory=dict)

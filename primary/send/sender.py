@@ -74,7 +74,7 @@ class Sender:
         self.compressor = compressor
         self.deadline = NEVER  # when the loop has to call step()
         self.allowance_ns = 0  # added to its timeouts; see PrimaryMachine.allowance_ns
-        self.sent_bytes = self.staged_bytes = 0  # total payload after and before compression
+        self.sent_bytes = 0  # total payload, after compression
         self._link = link
         self._report = events.put
         self._round_trip_ns = round_trip_ns
@@ -176,7 +176,6 @@ class Sender:
         if self._part and self._part.has_message:
             message, staged, sent = self._part.next_message(self.compressor)
             self._link.send(message)
-            self.staged_bytes += staged
             self.sent_bytes += sent
             self._metrics.sent_bytes(staged, sent)
         elif self._session and self._fetched is not None and self._start is None:

@@ -390,7 +390,6 @@ class GuestDisks:
                 resynced_bytes=self._resync_progress if copying else None,
                 journal_used=store.fill,
                 undo_log=str(store.undo),
-                undo_log_bytes=store.undo_bytes,
             )
         if left is None:
             return None

@@ -543,11 +543,6 @@ class DiskStore:
         return resync.undo_lost if (resync := self._resync) else ""
 
     @property
-    def undo_bytes(self) -> int:
-        """The size of the undo log."""
-        return self._undo_log.end.length
-
-    @property
     def resume(self) -> ResumePoint | None:
         """The resume point that holds once all queued writes are on the volumes. None: compare all regions."""
         return resync.resume if (resync := self._resync) else None

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, assert_never
+from typing import Final, assert_never
 
 from checkpointd.daemon.status import SecondaryVmStatus
 from checkpointd.devices.net.packet_feed import decode_records
@@ -30,9 +30,6 @@ from checkpointd.util.threads import JobThread
 from checkpointd.wire.frames import BytesLike, FrameError, Header, OutputAck
 from checkpointd.wire.messages import Divergence, SecondaryVmState
 from checkpointd.wire.server import Peer
-
-if TYPE_CHECKING:
-    from checkpointd.daemon.metrics import ReplicaMetrics
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +107,6 @@ class SecondaryVmDriver:
         worker: ReplicaWorker,
         jobs: GuestJobs[ColoEvent],
         connections: Connections,
-        metrics: ReplicaMetrics,
     ) -> None:
         self.machine = colo.SecondaryVmMachine(replica)
         self._uuid = uuid
@@ -122,7 +118,6 @@ class SecondaryVmDriver:
         self._replica_jobs = jobs.replica
         self._events = jobs.events
         self._connections = connections
-        self._metrics = metrics
         self._jobs = JobQueue(JobThread(f"rollback-{uuid[:8]}"), jobs.events)
         self._instance: VmInstance | None = None
         self._comparator: Comparator | None = None  # for all rollbacks of `_instance`
@@ -150,7 +145,6 @@ class SecondaryVmDriver:
             state=str(SecondaryVmState.NONE if postponed else report.state),
             base=report.base or None,
             rollback_ns=report.rollback_ns or None,
-            divergence=report.divergence,
             problem=report.problem,
             lost=lost,
             lost_ns=self._clock() - self._lost_since_ns if lost and report.lost else None,
@@ -293,7 +287,6 @@ class SecondaryVmDriver:
         if self._charge(self._instance, end_ns - start_ns) and not self.machine.failure:
             return colo.VmFailed(OVERUSE)
         if is_ready and not self.machine.ready:
-            self._metrics.rollback(end_ns - self._rollback_started_ns)
             return colo.VmReady(end_ns - self._rollback_started_ns)
         return self._next_result()
 

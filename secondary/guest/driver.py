@@ -129,9 +129,7 @@ class GuestDriver:
             host, self.machine, self._liveness, self._fencer, worker, self._volume_monitor, jobs=jobs
         )
         self._switchover = SwitchoverResponder(self.machine, host.server)
-        self._colo = SecondaryVmDriver(
-            uuid, host, guests, self.machine, worker, jobs, connections=self._connections, metrics=metrics
-        )
+        self._colo = SecondaryVmDriver(uuid, host, guests, self.machine, worker, jobs, connections=self._connections)
         self._network_monitor = ClientNetworkMonitor(host.options.run_dir, clock)
         self._fitness = FitnessMonitor(
             storage=self._storage_evidence,

@@ -142,12 +142,10 @@ class EpochReceiver:
         """Process a message of the current session and term. Raises FrameError."""
         if not self._machine.accepts_epochs or self.assembler is None:
             return None
-        result, nbytes = None, 0
+        result = None
         for header, payload in frames:
             failpoints.point("secondary.frame")
-            nbytes += header.length
             result = self.assembler.frame(header, payload) or result  # a complete part ignores further frames
-        self._metrics.received(nbytes)
         if aborted := self.assembler.discarded != self._discarded:
             self._discarded = self.assembler.discarded
             self._release_parts()

@@ -52,7 +52,7 @@ class GuestReporter:
         self._clock = clock
         self.alarm: Problem | None = None  # the last one
         self._machine = machine
-        self._epochs: tuple[int | None, int | None, int] = None, None, 0  # see record_epochs()
+        self._epochs: tuple[int | None, int | None] = None, None  # see record_epochs()
         self._epoch = unfinished.epoch if unfinished else None
         self._promotion: Problem | None = None  # describes the failover while the guest runs here
         self._promoted_copy: str | None = None  # as in ReplicaStatus
@@ -118,7 +118,6 @@ class GuestReporter:
             session=f"{machine.session.number:#x}" if machine.session.number else None,
             acked_epoch=machine.session.acked or None,
             committed_epoch=machine.committed,
-            uncommitted=len(machine.pending),
             ram_pages=info.ram_pages if info else None,
             last_heartbeat_age_ns=detector.message_age(now) if detector else None,
             stalls=detector.stalls if detector else 0,
@@ -131,19 +130,18 @@ class GuestReporter:
         """Call this at the end of each event. In `standby`, epochs advance without a new status."""
         if self._machine.state is SecondaryState.STANDBY:
             session = self._machine.session
-            self._epochs = session.acked or None, session.committed, len(session.pending)
+            self._epochs = session.acked or None, session.committed
 
     def with_progress(self, status: ReplicaStatus, age_ns: int, detector: FailureDetector | None) -> ReplicaStatus:
         """Return a `status` from `age_ns` ago with the current epochs and ages. Thread-safe."""
-        acked, committed, uncommitted = status.acked_epoch, status.committed_epoch, status.uncommitted
+        acked, committed = status.acked_epoch, status.committed_epoch
         epoch_age_ns = aged(status.epoch_age_ns, age_ns)
         if status.state is SecondaryState.STANDBY and (acked_ns := self.acked_ns):
-            (acked, committed, uncommitted), epoch_age_ns = self._epochs, self._clock() - acked_ns
+            (acked, committed), epoch_age_ns = self._epochs, self._clock() - acked_ns
         return replace(
             status,
             acked_epoch=acked,
             committed_epoch=committed,
-            uncommitted=uncommitted,
             epoch_age_ns=epoch_age_ns,
             last_heartbeat_age_ns=detector.message_age(self._clock()) if detector else None,
         )

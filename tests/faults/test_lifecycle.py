@@ -83,7 +83,7 @@ def test_dropped_output_raises_one_alarm_per_burst(
     assert raised == [1, 1, 1, 2]
     assert "dropped 3 packets of vif4.0" in caplog.text
     status = engine.service.status()
-    assert (status.output_dropped, status.output_dropped_by_interface) == (6, {"vif4.0": 6})
+    assert status.output_dropped_by_interface == {"vif4.0": 6}
     assert status.output_buffered_bytes == 900
 
 
@@ -420,7 +420,7 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     until(lambda: engine.thread.over, "the engine's exit")
     failpoints.arm("")
     engine.stop()
-    assert engine.service._sender.staged_bytes > 1500 * PAGE  # compression depends on the machine's speed
+    assert value_of(engine.metrics, "uncompressed_bytes_total") > 1500 * PAGE
     toolstack.pause(guest.info)  # its memory no longer changes, after the step in progress
     step = toolstack.query(guest.info).step
     engine = pair.engine(guest, secondary)
@@ -429,7 +429,7 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     found = secondary.replica(guest)
     assert found.equal
     assert step <= found.step == toolstack.query(guest.info).step <= step + 1
-    assert 0 < engine.service._sender.staged_bytes < 100 * PAGE
+    assert 0 < value_of(engine.metrics, "uncompressed_bytes_total") < 100 * PAGE
 
 
 # -------------------------------------------------------------------- the network

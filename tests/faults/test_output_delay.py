@@ -18,7 +18,7 @@ from deploy.demos.kv import KvClient, UdpTransport
 from tests.support.harness.clock import EXPIRY_NS, NEVER, NEVER_NS, ON_REQUEST, ON_REQUEST_NS, SkippingClock
 from tests.support.harness.processes import until
 from tests.support.oracles.leaks import nothing_leaks
-from tests.support.oracles.resources import status_of
+from tests.support.oracles.resources import status_of, value_of
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of
 from tests.support.rigs.pair import Pair, Table
 from tests.support.rigs.proxy import Proxy
@@ -54,10 +54,10 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     )
     until(lambda: guest.step > 800, "all its pages written")
     engine.committed()
-    sent = engine.service._sender.staged_bytes
+    sent = value_of(engine.metrics, "uncompressed_bytes_total")
     toolstack.pause(guest.info)  # its memory no longer changes
     engine.committed()
-    before = engine.service._sender.staged_bytes
+    before = value_of(engine.metrics, "uncompressed_bytes_total")
     # The guest sends nothing, so simulate a buffered packet.
     engine.service._stats.output_waiting = lambda: 0 if "invalidating" in engine.states else EXPIRY_NS  # type: ignore[method-assign]
     engine.gate.hold(lambda header: True)  # the limit counts from the secondary's last progress
@@ -65,7 +65,7 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     engine.gate.let_go()
     engine.wait("protected")
     engine.committed()
-    assert engine.service._sender.staged_bytes - before < sent / 10
+    assert value_of(engine.metrics, "uncompressed_bytes_total") - before < sent / 10
     assert secondary.replica(guest).equal
 
 

@@ -151,7 +151,7 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     secondary = outdated_standby(pair, guest, disk_undo_log=STOP // 2 if overflow else 2 * STOP)
     stalled(pair, guest, secondary, monkeypatch)
     until(
-        lambda: value_of(secondary.metrics, "disks_resynced_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync"
+        lambda: (disks := secondary.status(guest).disks) and (disks.resynced_bytes or 0) > STOP * 3 // 4, "the resync"
     )
     assert value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow
     volume = secondary.volume(guest)

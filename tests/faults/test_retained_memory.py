@@ -18,6 +18,7 @@ from checkpointd.util.errors import RefusedError
 from checkpointd.util.fs import is_tmpfs
 from tests.support.harness.prerequisites import skip_if
 from tests.support.harness.processes import until
+from tests.support.oracles.resources import value_of
 from tests.support.rigs.daemon_clocks import expire
 from tests.support.rigs.embedded_hosts import UUID, protected, two_hosts
 from tests.support.rigs.pair import Guest, Pair, Secondary
@@ -27,24 +28,24 @@ WRITTEN = 800  # pages
 IN_MEMORY = Path("/dev/shm")
 
 
-def retained_after_a_stop(pair: Pair) -> tuple[Guest, Secondary, int]:
+def retained_after_a_stop(pair: Pair) -> tuple[Guest, Secondary, float]:
     """Return a guest whose memory no longer changes, the secondary that retains it, and the bytes of its first sync."""
     guest, secondary = pair.guest(f"dirty:{WRITTEN}@20", MEMORY), pair.secondary()
     until(lambda: guest.step > WRITTEN, "all its pages written")
     toolstack.pause(guest.info)
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
-    sent = engine.service._sender.staged_bytes
+    sent = value_of(engine.metrics, "uncompressed_bytes_total")
     engine.stop()
     until(secondary.service.retentions.sizes, "the retention")
     return guest, secondary, sent
 
 
-def resync(pair: Pair, guest: Guest, secondary: Secondary) -> int:
+def resync(pair: Pair, guest: Guest, secondary: Secondary) -> float:
     """Protect the guest, verify its replica, and return the bytes that were sent."""
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
-    sent = engine.service._sender.staged_bytes
+    sent = value_of(engine.metrics, "uncompressed_bytes_total")
     engine.committed()
     assert secondary.replica(guest).equal
     assert not secondary.service.retentions.sizes()

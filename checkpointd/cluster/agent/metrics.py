@@ -23,7 +23,6 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import Metrics
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha import requests
-from checkpointd.ha.schema import Drain
 from checkpointd.ha.term import Cause
 from checkpointd.util.errors import CheckpointdError
 
@@ -160,12 +159,6 @@ class AgentMetrics(Metrics):
             (([host.name], host.drain is not None) for host in hosts),
         )
         yield _gauges(
-            "cluster_host_rebooting",
-            "1 from the start of the host's shutdown until its agent runs again.",
-            ["host"],
-            (([host.name], host.drain in (Drain.SHUTDOWN, Drain.BOTH)) for host in hosts),
-        )
-        yield _gauges(
             "cluster_etcd_reachable",
             "1 if this agent's last write to etcd has succeeded, which needs a quorum.",
             [],
@@ -176,12 +169,6 @@ class AgentMetrics(Metrics):
             "1 if the member of etcd responds and has a leader.",
             ["member"],
             (([url], healthy) for url, healthy in self._members().items()),
-        )
-        yield _gauges(
-            "cluster_certificate_expiry_timestamp_seconds",
-            "When a certificate for etcd expires: a host's, its copy of the CA's, or a member's.",
-            ["certificate"],
-            [([name], expiry) for name, expiry in summary.certificates.items()] if summary else [],
         )
         yield _gauges(
             "cluster_frozen",
@@ -196,26 +183,10 @@ class AgentMetrics(Metrics):
             (([guest.name, guest.uuid], guest.recent_crashes) for guest in guests),
         )
         yield _gauges(
-            "cluster_guests",
-            "Guests of the cluster in each state.",
-            ["state"],
-            (([state.value], sum(guest.state is state for guest in guests)) for state in GuestState if summary),
-        )
-        yield _gauges(
             "cluster_guest_state",
             "1 for the current state of each guest of the cluster, with its problem code, owner and standby.",
             ["domain", "uuid", "state", "reason", "host", "standby"],
             ((_labels_of(guest), 1) for guest in guests),
-        )
-        yield _gauges(
-            "cluster_guest_learner_remaining_bytes",
-            "What the guest's next standby has yet to receive of the disks, with that host and the state of the copy.",
-            ["domain", "uuid", "learner", "state"],
-            (
-                ([guest.name, guest.uuid, learner.host, learner.state.value], learner.remaining_bytes)
-                for guest in guests
-                if (learner := guest.learner)
-            ),
         )
         yield _gauges(
             "cluster_stopped_guest_copies",

@@ -83,7 +83,7 @@ def test_damaged_context_or_device_state_fails_the_drill(site: Site, monkeypatch
     replica = site.secondary.driver(site.guest).worker._replica
     assert replica is not None
     with site.engine.at_rest():
-        until(lambda: site.secondary.status(site.guest).uncommitted == 0, "the last commit")
+        until(lambda: (now := site.secondary.status(site.guest)).committed_epoch == now.acked_epoch, "the last commit")
         for part, message in (("context", "CPU context"), ("devices", "device state")):
             with monkeypatch.context() as patch:
                 patch.setattr(replica, part, getattr(replica, part)[:-1])
@@ -95,7 +95,7 @@ def test_one_changed_bit_fails_the_drill_and_the_replica_is_replaced(site: Site)
     replica = driver.worker._replica
     assert replica is not None
     with site.engine.at_rest():
-        until(lambda: site.secondary.status(site.guest).uncommitted == 0, "the last commit")
+        until(lambda: (now := site.secondary.status(site.guest)).committed_epoch == now.acked_epoch, "the last commit")
         pfn = max(replica.populated)
         ctypes.c_uint8.from_address(replica.address + pfn * PAGE_SIZE + 99).value ^= 1
         assert f"has failed. The replica is damaged. Page {pfn:#x}" in site.run()

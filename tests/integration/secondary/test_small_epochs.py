@@ -244,7 +244,7 @@ def test_epochs_and_heartbeats_build_no_status_but_appear_in_it(guest: Guest) ->
         guest.await_heartbeat()
         status = guest.secondary.domain()
     assert max(status["epoch_age_ns"], status["last_heartbeat_age_ns"]) <= guest.secondary.clock() - before_ns
-    assert (status["acked_epoch"], status["uncommitted"], build_status.call_count) == (2, 0, 0)
+    assert (status["acked_epoch"], status["committed_epoch"], build_status.call_count) == (2, 2, 0)
 
 
 def test_ages_grow_while_the_secondary_publishes_nothing(guest: Guest) -> None:

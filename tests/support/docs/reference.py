@@ -11,13 +11,12 @@ from itertools import groupby
 
 from prometheus_client import Metric
 
-from checkpointd.admin import daemons
 from checkpointd.admin.status import SCHEMA, Status
 from checkpointd.cli import history as history_command
 from checkpointd.cli.main import exit_codes
 from checkpointd.cluster import summary
 from checkpointd.cluster.agent.metrics import AgentMetrics
-from checkpointd.daemon import options, registry, status
+from checkpointd.daemon import options
 from checkpointd.daemon.config import AgentOptions, CommonOptions, DaemonOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.drill import DrillResult
 from checkpointd.daemon.failure import Failure
@@ -26,14 +25,16 @@ from checkpointd.daemon.metrics import Metrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
-from checkpointd.util.fitness import Evidence, Fitness
 from checkpointd.util.problem import Problem
+from tests.support import ROOT
 from tests.support.docs.command_line import arguments_of, commands, full_parser
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 
 WIDTH = 100  # columns of prose
 SHARED_FROM = 3  # commands with the same argument; for fewer, repeating it is easier to read
+# The alerts, the dashboard and the guides. A metric that one of them names is stable.
+METRIC_USERS = ("deploy/prometheus/alerts.yml", "deploy/prometheus/consoles/*", "docs/guide/*.md")
 
 Argument = tuple[str, str]  # its syntax, such as "--timeout TIME", and its help
 
@@ -74,46 +75,34 @@ here once. Each command's section names those that it accepts, and describes its
 """
 
 METRICS = """\
+These are the [stable](compatibility.md#status-and-metrics) metrics. The daemons export further,
+diagnostic ones, and describe them in the `# HELP` lines of `/metrics`.
+
 Every series has the label `role`. A guest's series also have `domain` (its name) and `uuid`.
 Further labels follow the name in braces. Every daemon also exports the standard `process_*` metrics.
 """
 
 STATUS = f"""\
 `checkpointd status --json` prints one object, currently with schema {SCHEMA}. The schema increases when a
-field is removed or changes its meaning; new fields can be added at any time. Durations are in
+field below is removed or changes its meaning; new fields can be added at any time. Durations are in
 nanoseconds and end in `_ns`. Points in time are Unix times in seconds. A field is null if its value
-is unknown or does not apply.
+is unknown or does not apply. The content of a [diagnostic](compatibility.md#status-and-metrics)
+field can change in any release.
 
-Every reason, error and alarm is a *problem* object. Scripts should test its `code`, because the
+Every reason and error is a *problem* object. Scripts should test its `code`, because the
 texts may change.
 
 The format is the same for a pair and a cluster. Most scripts need only `protected` and `guests`.
 """
 
-STATUS_TABLES: dict[str, tuple[type, ...]] = {
-    "Top-level object": (Status,),
-    "Problem": (Problem,),
-    "`etcd`": (summary.EtcdSummary,),
-    "Entry of `hosts`": (summary.HostSummary,),
-    "Entry of `guests`": (summary.GuestSummary,),
-    "`learner` of a guest": (summary.LearnerSummary,),
-    "Entry of `daemons`": (registry.DaemonEntry, daemons.DaemonStatus),
-    "Guest, in both roles": (status.GuestStatus,),
-    "Guest on its primary": (status.PrimaryStatus,),
-    "Entry of `links` on the primary": (status.LinkStatus,),
-    "`options` on the primary": (status.OptionsStatus,),
-    "`sync` on the primary": (status.SyncStatus,),
-    "`colo` on the primary": (status.ColoStatus,),
-    "`disks` on the primary": (status.PrimaryDiskStatus,),
-    "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),
-    "`last_failure`": (Failure,),
-    "`throttle`": (status.ThrottleStatus,),
-    "`fitness` and `peer_fitness`": (Fitness,),
-    "Each resource in `fitness` and `peer_fitness`": (Evidence,),
-    "Guest on its secondary": (status.ReplicaStatus,),
-    "`disks` on the secondary": (status.ReplicaDiskStatus,),
-    "`secondary_vm`": (status.SecondaryVmStatus,),
-    "`last_drill`": (DrillResult,),
+STATUS_TABLES: dict[str, type] = {
+    "Top-level object": Status,
+    "Problem": Problem,
+    "`etcd`": summary.EtcdSummary,
+    "Entry of `hosts`": summary.HostSummary,
+    "Entry of `guests`": summary.GuestSummary,
+    "`learner` of a guest": summary.LearnerSummary,
+    "`last_failure` of a guest": Failure,
 }
 
 
@@ -138,9 +127,8 @@ def page() -> str:
     parts += ["## Exit codes\n", table(("Code", "Meaning"), codes.items())]
     parts += ["## Metrics\n", METRICS, *metrics()]
     parts += ["## Status JSON\n", STATUS]
-    for title, classes in STATUS_TABLES.items():
-        rows = (row for cls in classes for row in described_fields(cls))
-        parts += [f"### {title}\n", table(("Field", "Meaning"), rows)]
+    for title, record in STATUS_TABLES.items():
+        parts += [f"### {title}\n", table(("Field", "Meaning"), described_fields(record))]
     text = (
         f"`checkpointd history --json` prints `schema` ({history_command.SCHEMA}) and a list of `events`. In a "
         "cluster, each event also has the `host` that recorded it, and `missing_hosts` lists those that did not reply."
@@ -148,6 +136,8 @@ def page() -> str:
     parts += ["## History JSON\n", textwrap.fill(text, WIDTH) + "\n"]
     parts.append(table(("Field", "Meaning"), (row for row in described_fields(StateChange) if row[0] != "`recorded`")))
     parts += ["The field `command` has these members:\n", table(("Field", "Meaning"), described_fields(Command))]
+    parts += ["## Drill JSON\n", "`checkpointd drill --json` adds the field `drill`, which has these members:\n"]
+    parts.append(table(("Field", "Meaning"), described_fields(DrillResult)))
     return "\n".join(parts)
 
 
@@ -247,8 +237,15 @@ def toml(name: str, setting: Setting) -> str:
     return setting.default if setting.kind.toml is int else f'"{setting.default or placeholder}"'
 
 
+def stable_metrics() -> set[str]:
+    """Return the names of the metrics that an alert, a panel or a guide uses, without the suffix of a series."""
+    text = " ".join(path.read_text(encoding="utf-8") for pattern in METRIC_USERS for path in ROOT.glob(pattern))
+    return set(re.findall(r"\b(checkpointd_\w+?)(?:_total|_info|_bucket|_sum|_count)?\b", text))
+
+
 def metrics() -> Iterator[str]:
-    """Yield a table for each set of roles, with the metrics that exactly those export."""
+    """Yield a table for each set of roles, with the stable metrics that exactly those export."""
+    stable = stable_metrics()
     secondary = SecondaryMetrics([*SecondaryState])
     secondary.domain(UUID)
     roles: dict[str, Metrics] = {
@@ -259,7 +256,7 @@ def metrics() -> Iterator[str]:
     exporters = defaultdict(list)
     for role, made in roles.items():
         for family in made.registry.collect():
-            if family.name.startswith("checkpointd_"):
+            if family.name.removesuffix("_info") in stable:
                 exporters[metric(family)].append(role)
     for group in sorted(dict.fromkeys(map(tuple, exporters.values())), key=len, reverse=True):
         title = "every daemon" if len(group) == len(roles) else " and ".join(f"the {role}" for role in group)

@@ -57,8 +57,7 @@ def outcome(**fields: int) -> Any:
     """Return a fake CaptureResult with the fields that metrics read; 0 unless given."""
     names = "suspend harvest stage context audit devices output resume pause"
     empty = {f"{name}_ns": 0 for name in names.split()}
-    counts = dict.fromkeys(("status", "pages", "deltas", "zeros", "gone", "unchanged", "known", "dirty"), 0)
-    counts["written"] = sum(fields.get(name, 0) for name in ("pages", "deltas", "zeros", "gone", "unchanged"))
+    counts = dict.fromkeys(("status", "dirty", "written"), 0)
     return SimpleNamespace(**{**empty, **counts, **fields})
 
 
@@ -86,7 +85,7 @@ def test_sync_stalled_seconds_is_exported_only_with_progress_or_a_place_in_the_q
 def test_primary_exports_every_series_from_the_start(primary: PrimaryMetrics) -> None:
     before = lasting(primary.registry)
     primary.paused(outcome(status=1, pause_ns=1, suspend_ns=1, dirty=3))
-    primary.precopy_iteration(outcome(pages=1))
+    primary.precopy_iteration()
     primary.failed()
     primary.abandoned()
     primary.acked(1)
@@ -126,23 +125,15 @@ def test_every_metrics_method_has_a_caller(side: str, metrics: type) -> None:
     assert {name for name in methods if not re.search(rf"metrics\.{name}\b", text)} == set()
 
 
-def test_backlog_of_a_precopy_is_counted_once(primary: PrimaryMetrics) -> None:
-    for dirty in (30, 20, 10):
-        primary.precopy_iteration(outcome(dirty=dirty, pages=10))
-    assert values(primary.registry)["checkpointd_dirty_pages_total"] == 30
-
-
 def test_pause_updates_histograms_and_counters(primary: PrimaryMetrics) -> None:
-    primary.paused(outcome(pause_ns=3_000_000, stage_ns=2_000_000, dirty=70, pages=60, zeros=7, gone=1, known=2))
+    primary.paused(outcome(pause_ns=3_000_000, stage_ns=2_000_000, dirty=70, written=68))
     found = values(primary.registry)
     assert found["checkpointd_epoch_pause_seconds_sum"] == pytest.approx(0.003)
     assert found['checkpointd_epoch_pause_seconds_bucket{le="0.0025"}'] == 0
     assert found['checkpointd_epoch_pause_seconds_bucket{le="0.005"}'] == 1
     assert found['checkpointd_epoch_phase_seconds_count{phase="stage"}'] == 1
     assert found['checkpointd_epoch_phase_seconds_count{phase="audit"}'] == 0  # did not take place
-    assert found["checkpointd_dirty_pages_total"] == 70
-    for kind, count in {"data": 60, "zero": 7, "unpopulated": 1, "unchanged": 2}.items():
-        assert found[f'checkpointd_staged_pages_total{{kind="{kind}"}}'] == count
+    assert found["checkpointd_epoch_dirty_pages_sum"] == 68
 
 
 def test_too_large_epoch_is_counted_separately(primary: PrimaryMetrics) -> None:
@@ -165,7 +156,7 @@ def test_external_counter_survives_a_reset(primary: PrimaryMetrics) -> None:
 def test_output_statistics_are_exported(primary: PrimaryMetrics) -> None:
     primary.output(OutputStats(3, 300, 1000, 2, 40, buffering=True), {"vif4.0": 2, "vif4.1": 0})
     found = values(primary.registry)
-    assert found["checkpointd_output_buffered_packets"] == 3
+    assert found["checkpointd_output_buffered_bytes"] == 300
     assert found['checkpointd_output_dropped_packets_total{interface="vif4.0"}'] == 2
     assert found['checkpointd_output_dropped_packets_total{interface="vif4.1"}'] == 0, "so that an increase is seen"
     assert found["checkpointd_output_buffering"] == 1
@@ -228,17 +219,7 @@ def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
             units = {"histogram": ("_seconds", "_pages")}
             assert family.name.endswith(units.get(family.type, ("",))), family.name
             for sample in family.samples:
-                allowed = {
-                    "resource",
-                    "kind",
-                    "phase",
-                    "result",
-                    "event",
-                    "reason",
-                    "le",
-                    "version",
-                    "checkpointd_state",
-                }
+                allowed = {"resource", "phase", "result", "event", "reason", "le", "version", "checkpointd_state"}
                 assert set(sample.labels) <= allowed | {
                     "role",
                     "domain",

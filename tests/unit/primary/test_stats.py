@@ -115,14 +115,6 @@ def test_overhead_includes_cpu_time_without_any_checkpoint() -> None:
     assert overhead.read(4 * SECOND) == (0, 0.25)
 
 
-def test_lag_does_not_include_the_epochs_since_the_last_heartbeat() -> None:
-    metrics = Mock()
-    stats = PrimaryStats(metrics, 1, 0, Mock(return_value=0))
-    stats.has_committed(10, 0)
-    stats.lag(20, 18)
-    metrics.lag.assert_called_once_with(1)
-
-
 def after_pauses(stats: PrimaryStats, count: int, suspend_ms: int, pause_ms: int, *, itself: bool = True) -> bool:
     """Record equal pauses, and return whether the status has the advice on the suspend."""
     outcome = Mock(suspend_ns=suspend_ms * MILLISECOND, pause_ns=pause_ms * MILLISECOND)

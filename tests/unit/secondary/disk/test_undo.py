@@ -209,7 +209,7 @@ def test_each_read_for_the_undo_log_counts_as_progress(secondary: Secondary, mon
 def test_undo_log_after_a_complete_resync_takes_no_space(secondary: Secondary) -> None:
     secondary.protect()
     secondary.send(0, noise(1))
-    assert secondary.status.undo_log_bytes == secondary.log.stat().st_size > PIECE
+    assert secondary.log.stat().st_size > PIECE
     secondary.send(PIECE, noise(2), final=True)
     assert (secondary.status.undo_log, secondary.log.stat().st_size) == ("none", 0)
     assert secondary.recover().epoch == (1, 2)
@@ -220,7 +220,7 @@ def test_undo_log_with_unchanged_or_rewritten_sectors_does_not_grow(secondary: S
     secondary.protect()
     for attempt in range(1, 5):
         secondary.send(0, noise(attempt, 512) + OLD[512:PIECE])
-    assert secondary.status.undo_log_bytes == 4096
+    assert secondary.log.stat().st_size == 4096
 
 
 def test_undo_log_that_forgets_logged_sectors_still_restores_the_oldest_content(

@@ -62,7 +62,7 @@ class Guest:
         self._watched: dict[int, object] = {}
         queue = SimpleNamespace(put=self.events.append, watch=self._watched.__setitem__, unwatch=self._watched.pop)
         worker, replica = Mock(disks=Mock(overlay_log_error="", overlay_log_full=False)), Mock(is_promoting_vm=False)
-        self.driver = SecondaryVmDriver(uuid, thread.host, thread.table, replica, worker, Mock(events=queue), ANY, ANY)
+        self.driver = SecondaryVmDriver(uuid, thread.host, thread.table, replica, worker, Mock(events=queue), ANY)
         self.driver.on_request(1, 60 * SECOND)
         self.driver.on_created(Mock(vm=self, overlay=None))
         self.checkpoint(1)
