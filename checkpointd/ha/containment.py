@@ -196,7 +196,7 @@ def _compare_volume(
 
 
 def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, final: bool) -> Iterator[Reason]:
-    """Compare a volume's samples with the source's checksums, and yield each reason why the source may lack its writes.
+    """Compare a volume's samples with the source's checksums, and yield each reason why it is not contained.
 
     `final`: this copy has the guest's shutdown, and the guest has not booted since, so no later write exists.
     """
