@@ -44,7 +44,7 @@ _MESSAGE_BYTES: Final = 1 << 20  # the credit that the next message needs; its s
 class _Pending:
     """A message whose arrival is not confirmed yet."""
 
-    last: Header  # of its last frame, which a BULK_ACK names
+    last: Header  # the header of its last frame, which a BULK_ACK names
     size: int  # bytes
     in_flight: int  # bytes, directly after it was sent
     sent_ns: int
@@ -68,7 +68,7 @@ class BulkLink:
         is_stable: Callable[[str], bool] = lambda address: True,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """The functions are ControlLink's `bulk_address`, `version` and is_bulk_stable()."""
+        """`address`, `version` and `is_stable` call ControlLink's `bulk_address`, `version` and is_bulk_stable()."""
         self._context = context
         self._endpoint = endpoint  # with the address of the current socket, once there is one
         self._keys = keys
@@ -77,7 +77,7 @@ class BulkLink:
         self._is_stable = is_stable
         self._clock = clock
         self._watcher: tuple[EventQueue[Any], Callable[[], None]] | None = None
-        self._sockets = ExitStack()  # closes the two that follow
+        self._sockets = ExitStack()  # closes `_socket` and `_monitor`
         self._socket: Socket | None = None
         self._monitor: Socket | None = None
         self._diagnoser = connect_errors.ConnectDiagnoser(endpoint.address(BULK))
@@ -85,10 +85,10 @@ class BulkLink:
         self._credit = MAX_CREDIT  # the limit for `unconfirmed`
         self._round_trip_ns = 0  # the shortest time from a message to its confirmation; 0: none was confirmed yet
         self._fd = -1  # of libzmq's TCP connection
-        self._counted = self._carried = TcpBytes()  # its counters at the last carried(), and the result of that
+        self._counted = self._carried = TcpBytes()  # its counters at the last carried(), and the totals returned
         self.unconfirmed = 0  # bytes in flight
         self.confirmed = 0  # total bytes
-        self.blocked_ns = 0  # total time in which the owner could not read confirmations; the owner adds to it
+        self.blocked_ns = 0  # total time in which the caller could not read confirmations; the caller adds to it
         self.problem: Problem | None = None  # why there is no connection
 
     def attach(self, events: EventQueue[Any], on_change: Callable[[], None]) -> None:
@@ -96,9 +96,10 @@ class BulkLink:
         self._watcher = events, on_change
 
     def maintain(self, *, needed: bool = True, awaited: bool = False) -> None:
-        """Follow the state of the connection and the selected address. Connect if a connection is `needed`.
+        """Close a lost connection, or one to an address that is no longer selected. Reconnect if one is `needed`.
 
-        Raises WireError if it was lost while a reply was `awaited`. Only the secondary can report what has arrived.
+        Raises WireError if it closes the connection while a reply is `awaited`. The caller must then query the
+        secondary for the frames that have arrived.
         """
         # A stable link is left only between parts, so that nothing has to be sent again. On one that has just
         # recovered, TCP may not retransmit for seconds.
@@ -109,7 +110,7 @@ class BulkLink:
                 raise WireError(str(connect_errors.lost(self._endpoint.address(BULK))))
         if needed and self._socket is None:
             self._open_socket()
-            if self._is_lost():  # also, a monitor signals nothing until it has been found empty
+            if self._is_lost():  # this also drains the monitor, which signals no event until it was read empty
                 self.close()
 
     def connect(self, timeout_s: float) -> bool:
@@ -173,7 +174,10 @@ class BulkLink:
         self._round_trip_ns = 0  # the next connection may take another route
 
     def _confirm(self, ack: Header) -> None:
-        """Confirmations are cumulative. One for no pending message has arrived after confirm_all()."""
+        """Confirm all pending messages up to the one that a BULK_ACK names, and update the credit.
+
+        A BULK_ACK that names no pending message has arrived after confirm_all(), and is ignored.
+        """
         for count, pending in enumerate(self._pending, 1):
             last = pending.last
             if last.flags and (last.epoch, last.part, last.sequence) == (ack.epoch, ack.part, ack.sequence):

@@ -17,13 +17,17 @@ _NAME: Final = "COMPRESSED"
 # Measured on pages of shared libraries and of a key-value store, 1 MiB at a time: level 1 compresses nearly as well as
 # 3 in half the time. Negative levels are not much faster, and save a quarter less.
 LEVEL: Final = 1
-# The kinds that may be compressed, and their levels. That of WRITES finds only long matches, such as the unused part of
-# a block. Higher ones cost more than the encryption that they save (docs/reports/performance.md, "Disk writes").
+# The kinds that may be compressed, and their levels. The level for WRITES finds only long matches, such as the unused
+# part of a block. Higher ones cost more than the encryption that they save (docs/reports/performance.md, "Disk
+# writes").
 LEVELS: Final = {Kind.PAGES: LEVEL, Kind.DELTAS: LEVEL, Kind.WRITES: -20}
 
 
 def check_expansion(frames: BulkFrames) -> None:
-    """Raise FrameError if the frames of a message decompress to more than one frame may. That bounds its time."""
+    """Raise FrameError if the frames of a message would decompress to more than BULK_PAYLOAD_MAX bytes in total.
+
+    The limit bounds the time that the receiver spends on one message.
+    """
     size = 0
     for header, payload in frames:
         if header.kind is Kind.COMPRESSED:

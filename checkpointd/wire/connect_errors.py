@@ -21,7 +21,7 @@ EVENTS: Final = (
     | zmq.EVENT_DISCONNECTED
 )
 
-# A secondary that ends a handshake after this time has timed out. It is 10% below the secondary's limit, because part
+# A handshake that the secondary ends after this time has timed out. It is 10% below the secondary's limit, because part
 # of that limit may have passed before this side saw the TCP connection.
 _TIMED_OUT_NS: Final = HANDSHAKE_MS * 900_000
 

@@ -70,7 +70,7 @@ class ControlLink:
         self._bulk = LinkGroup("bulk", connections(BULK))  # only for probes
         self._groups = [self._control, self._bulk] if endpoint.fallbacks else [self._control]
         self._connections = [each for group in self._groups for each in group.connections]
-        self._in_use: tuple[Connection, int] | None = None  # by the session, with its count of handshakes
+        self._in_use: tuple[Connection, int] | None = None  # the session's connection, and its count of handshakes
         self._probe_ns = round(probe_s * 1e9)
         self._probe_at = clock() if endpoint.fallbacks else None
         self._deliver = deliver
@@ -121,7 +121,7 @@ class ControlLink:
         return True
 
     def set_peer_timeout(self, timeout_ns: int) -> None:
-        """Allow rarer heartbeats within this timeout, while their replies are late. Thread-safe."""
+        """Set the primary's peer timeout, which limits how far late replies may slow the heartbeats. Thread-safe."""
         self._session.peer_timeout_ns = timeout_ns
 
     def set_periods(self, heartbeat_s: float, probe_s: float) -> None:
@@ -171,7 +171,7 @@ class ControlLink:
 
     @property
     def delay_ns(self) -> int:
-        """By how much recent round trips have exceeded the shortest."""
+        """The time by which recent round trips of heartbeats have exceeded the shortest one."""
         return self._session.delay_ns
 
     @property

@@ -12,14 +12,16 @@ from typing import Final
 MAX_CREDIT: Final = 16 << 20
 # Bytes that may wait in queues: two frames of pages, so that one is encrypted while the other is transmitted.
 MAX_QUEUED: Final = (2 << 20) + (64 << 10)
-# Time that counts as part of the round trip. The shortest one is that of a small frame, which needs no time for its
-# encryption and decryption.
+# Added to the shortest round trip, because that is measured with a small frame, and a large frame also needs time for
+# its encryption and decryption.
 PROCESSING_NS: Final = 5_000_000
 
 
 def next_credit(credit: int, in_flight: int, elapsed_ns: int, round_trip_ns: int) -> int:
-    """Return the credit in bytes after a frame was confirmed, `elapsed_ns` after it was sent. `in_flight`: the bytes
-    that were unconfirmed then, including its own. `round_trip_ns`: the connection's shortest.
+    """Return the new credit, the bytes that may be in flight, when a frame is confirmed `elapsed_ns` after it was sent.
+
+    `in_flight`: the bytes that were unconfirmed when the frame was sent, including its own. `round_trip_ns`: the
+    connection's shortest round trip.
     """
     unloaded_ns = round_trip_ns + PROCESSING_NS
     needed = in_flight * unloaded_ns // max(elapsed_ns, unloaded_ns) + MAX_QUEUED

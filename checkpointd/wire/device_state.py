@@ -18,8 +18,10 @@ _HEADER = slice(RECORD_HEADER.size)  # the record's type and length
 
 
 def encode(state: bytes, base: bytes, key: DigestKey, codec: ZstdCodec) -> tuple[Kind, bytes]:
-    """Return the kind and payload for an EMULATOR_CONTEXT record. `base`: that of the previous epoch, or b"" if the
-    secondary may not have it. A record of another length is sent whole, because its content has shifted.
+    """Return the frame kind and payload that carry `state`, an EMULATOR_CONTEXT record: a delta if possible.
+
+    `base`: the previous epoch's record, or b"" if the secondary may not have it. A record whose length differs from
+    that of `base` is sent whole, because its content has shifted.
     """
     if len(state) != len(base) or state[_HEADER] != base[_HEADER]:
         return Kind.DEVICES, codec.compress(state)
@@ -27,7 +29,7 @@ def encode(state: bytes, base: bytes, key: DigestKey, codec: ZstdCodec) -> tuple
 
 
 class DeviceDelta(NamedTuple):
-    """A received DEVICES_DELTA."""
+    """A received DEVICES_DELTA frame: the change of the device model's state since the previous epoch."""
 
     digest: bytes  # of the new record
     difference: bytes  # its XOR with the base
@@ -41,7 +43,10 @@ class DeviceDelta(NamedTuple):
         return cls(payload[:DIGEST_SIZE], difference)
 
     def apply(self, base: bytes, key: DigestKey) -> bytes:
-        """Return the new record. Raises DeltaBaseError unless it has the primary's digest under the session's key."""
+        """Apply the delta to `base`, the previous epoch's record, and return the new record.
+
+        Raises DeltaBaseError unless the result has the primary's digest under the session's `key`.
+        """
         if len(base) != len(self.difference) or key.digest(state := _xor(base, self.difference)) != self.digest:
             raise DeltaBaseError("The device model's state differs from the base of its delta.")
         _, length = RECORD_HEADER.unpack_from(state)
@@ -51,7 +56,7 @@ class DeviceDelta(NamedTuple):
 
 
 def _xor(first: BytesLike, second: BytesLike) -> bytearray:
-    """Both must have the same length."""
+    """Return the bytewise XOR of two buffers, which must have the same length."""
     result = bytearray(first)
     lib.ck_xor(ffi.from_buffer("uint8_t[]", result), ffi.from_buffer("uint8_t[]", second), len(result))
     return result

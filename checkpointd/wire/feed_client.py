@@ -36,7 +36,7 @@ class Volume(NamedTuple):
 
 # One FEED frame. The secondary compares four of them between two reads of the control port, in a few milliseconds.
 BATCH: Final = Volume(64, 256 << 10)
-WINDOW: Final = Volume(1024, 4 << 20)  # unconfirmed; more would only be stale when the secondary reads it
+WINDOW: Final = Volume(1024, 4 << 20)  # limit of unconfirmed data; more would be stale when the secondary reads it
 CONFIRM_EVERY: Final = Volume(WINDOW.records // 4, WINDOW.nbytes // 4)
 QUEUE: Final = Volume(4096, 16 << 20)  # waits for the window or a connection; covers a burst of 0.1 s at 1 Gb/s
 # ns for which the window may stay full. Then its frames count as lost with a connection, and sending continues.
@@ -152,6 +152,6 @@ class FeedLink:
         return True
 
     def _confirm(self, sequence: int) -> None:
-        """Confirmations are cumulative. One that is not pending has arrived after WINDOW_TIMEOUT_NS."""
+        """Count all frames up to `sequence` as confirmed. Ignores a BULK_ACK that is later than WINDOW_TIMEOUT_NS."""
         while any(pending == sequence for pending, _ in self._pending):
             self._unconfirmed = self._unconfirmed.minus(self._pending.popleft()[1])

@@ -1,6 +1,6 @@
 """The frame header, and the limits of each kind of message (docs/reference/wire-protocol.md, sections 2 and 3).
 
-Pure. The only exception is FrameError, whatever the input, and it names the field.
+Pure. Whatever the input, the functions raise only FrameError, which names the invalid field.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class Header:
     flags: int = 0
     length: int = 0  # bytes of payload
     digest: bytes = NO_DIGEST  # of the payload, 16 bytes
-    version: int = field(default=0, compare=False)  # in which it was received; 0: it was not. pack() ignores this
+    version: int = field(default=0, compare=False)  # protocol version as received; 0: not received. pack() ignores it
 
 
 # The content of one bulk message: a single frame, or up to MESSAGE_FRAMES_MAX frames of one part.
@@ -445,14 +445,14 @@ class PartEnd:
 
 @dataclass(frozen=True, slots=True)
 class OutputAck:
-    """The secondary VM has produced the same output as the primary VM, which may now be released."""
+    """An output ack: the secondary VM has produced the same output as the primary VM, so that output may leave."""
 
     base: int  # the epoch from which the secondary VM runs
-    output_epoch: int  # the one that the checkpoint of `base` has opened
+    output_epoch: int  # the epoch of the output buffer that the checkpoint of `base` has opened
     count: int  # cumulative: it covers the frames 1 to `count` of that output epoch
 
     def frame(self, session: int, term: int) -> tuple[Header, bytes]:
-        """Return the header and the payload."""
+        """Return the header and the payload of the OUTPUT_ACK frame for this ack."""
         return Header(Kind.OUTPUT_ACK, session, term, self.base, length=_OUTPUT_ACK.size), _OUTPUT_ACK.pack(
             self.output_epoch, self.count
         )

@@ -42,7 +42,7 @@ _RENEW: Final = "Run `checkpointd keys renew` to generate a new pair, which the 
 @dataclass(frozen=True, slots=True)
 class KeyPair:
     public: bytes  # 40 characters of Z85
-    secret: bytes  # likewise
+    secret: bytes  # 40 characters of Z85
 
     def __repr__(self) -> str:  # a secret must not end up in a log or a traceback
         return f"KeyPair({self.public.decode('ascii')})"
@@ -115,7 +115,7 @@ class KeyStore:
         self._checked: object = None  # the stamp() at the last withdrawn()
 
     def own(self) -> KeyPair:
-        """Return this host's pair, and generate it if there is none. Concurrent callers get the same pair."""
+        """Return this host's key pair, and generate it if there is none. Concurrent callers get the same pair."""
         if not self._own.exists():
             pair = _new_pair()
             _write_new(self._own, pair.public, pair.secret)
@@ -131,7 +131,7 @@ class KeyStore:
         return KeyPair(public, secret)
 
     def renew(self) -> None:
-        """Atomically replace this host's pair by a new one."""
+        """Atomically replace this host's key pair by a new one."""
         pair = _new_pair()
         _write_new(self._own, pair.public, pair.secret, replace=True)
 
@@ -314,7 +314,7 @@ def _make_directory(directory: Path) -> None:
 
 
 def _remedy(path: Path) -> str:
-    """Return how an operator replaces an invalid file of a KeyStore."""
+    """Return the sentence for an error message that tells the operator how to replace this invalid key file."""
     return {
         "trusted": f"Run `checkpointd keys trust {path.stem} KEY`, which replaces it.",
         "cluster": "Restart the agent, which rewrites it.",

@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 Reply = TypeVar("Reply")
 
 CONNECT_TIMEOUT: Final = 3.0  # s for each address; enough for a second attempt
-REPLY_NS: Final = 60_000_000_000  # the learner reports storage that hangs much sooner, so only a stopped one takes this
+REPLY_NS: Final = 60_000_000_000  # only a stopped learner takes this long; it reports hung storage much sooner
 POLL_MS: Final = 50  # between two checks whether the session is cancelled
 CLOSE_MS: Final = 200  # to wait for the reply to INVALIDATE. If that is lost, the session times out on the learner
 
 
 class SessionCancelledError(Exception):
-    """The event that cancels the session is set."""
+    """Raised by a LearnerLink once another thread has cancelled its session."""
 
 
 class SessionRefusedError(WireError):
@@ -46,7 +46,10 @@ class SessionRefusedError(WireError):
 
 
 class LearnerLink:
-    """One session, from connect(), for one thread. The methods block, and raise WireError or SessionCancelledError."""
+    """The owner's connections for one session with a learner. connect() creates it, and only one thread may use it.
+
+    The methods block, and raise WireError or SessionCancelledError.
+    """
 
     def __init__(
         self, control: Socket, bulk: Socket, monitors: list[Socket], term: int, cancel: threading.Event, clock: Clock
@@ -57,7 +60,7 @@ class LearnerLink:
         self._control, self._bulk, self._monitors = control, bulk, monitors
         self._term, self._cancel, self._clock = term, cancel, clock
         self._version = versions.SUPPORTED.newest
-        self._last: messages.FromPrimary | None = None  # that was sent
+        self._last: messages.FromPrimary | None = None  # the last control message sent; repeated if the version changes
         self._replies: deque[messages.Message] = deque()
         self._sent = self._acked = 0  # numbers of bulk frames
         self._acked_ns = 0  # time of the last ack, which restarts every timeout
@@ -68,7 +71,7 @@ class LearnerLink:
         self._send(self._control, [*parts])
 
     def receive(self, *kinds: type[Reply]) -> Reply:
-        """Return the oldest reply of one of these types."""
+        """Wait for a reply of one of these types, and return the oldest. Other replies stay queued."""
         deadline = self._clock() + REPLY_NS
         while True:
             for reply in self._replies:

@@ -25,7 +25,7 @@ class _Link:
     replied: bool = False  # in the current round
     misses: int = 0  # rounds since its last reply in which another link has replied
     stable: int = 0  # rounds with a reply since its last failure
-    gaps: deque[bool] = field(default_factory=lambda: deque(maxlen=GAP_WINDOW))  # by round: whether one has ended
+    gaps: deque[bool] = field(default_factory=lambda: deque(maxlen=GAP_WINDOW))  # by round: whether a gap has ended
     lossy: bool = False
 
     @property
@@ -34,7 +34,7 @@ class _Link:
 
 
 class LinkSelector:
-    """Links are numbered from 0, in order of preference."""
+    """Selects the `active` link from the replies in each round. Links are numbered from 0, in order of preference."""
 
     def __init__(self, count: int) -> None:
         self.active = 0  # the link to use
@@ -51,7 +51,7 @@ class LinkSelector:
         self._links[link].replied = True
 
     def end_round(self) -> list[int]:
-        """Update `active`, and return the links that have become unreachable in this round."""
+        """End a round of probes: update `active`, and return the links that have become unreachable in this round."""
         if not any(link.replied for link in self._links):
             return []
         for link in self._links:

@@ -58,18 +58,19 @@ class Connection:
         """The socket and its monitor are registered with `poller`."""
         self.endpoint = endpoint
         self.problem: Problem | None = connect_errors.connecting(endpoint)  # why it is not connected
-        self.handshakes = 0  # completed so far, which identifies the current TCP connection
+        self.handshakes = 0  # the number completed so far, which identifies the current TCP connection
         self.reopen_at: int | None = None  # when to replace the socket, in ns; None: it is connected
         self._context, self._keys, self._traffic = context, keys, traffic
         self._poller, self._clock = poller, clock
         self._diagnoser = connect_errors.ConnectDiagnoser(endpoint)
-        self._handshake_failed = False  # that is why it is not connected
+        self._handshake_failed = False  # `problem` describes a failed handshake
         self._probes = 0  # sent since the last handshake
         self._stack = ExitStack()
 
     def open(self, problem: Problem | None = None) -> None:
-        """Start to connect. An earlier socket is closed with its unread messages, because of `problem`. Raises
-        WireError.
+        """Create the socket, and start to connect. Raises WireError.
+
+        An earlier socket is closed, and its unread messages are lost. `problem` is the reason for replacing it.
         """
         self.close()
         self.problem = problem or self.problem or connect_errors.connecting(self.endpoint)
@@ -133,7 +134,7 @@ class LinkGroup:
     """The connections to one port, in order of preference. Other threads may read `active` and `failed`."""
 
     def __init__(self, name: str, connections: list[Connection]) -> None:
-        """`name`: of the port, for the log."""
+        """`name` identifies the port in log messages: "control" or "bulk"."""
         self.connections = connections
         self.active = connections[0]
         self.failed: frozenset[str] = frozenset()  # addresses

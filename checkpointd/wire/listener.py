@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 LISTEN_QUEUE: Final = 256  # connections that the kernel queues while the I/O thread is busy
 UNKNOWN_MAX: Final = 16  # unauthenticated connections from unknown addresses; each can hold one message
-KNOWN_MAX: Final = 128  # from known addresses, whose guests may all reconnect at once
+KNOWN_MAX: Final = 128  # the same from known addresses, whose guests may all reconnect at once
 SWEEP: Final = 0.1  # s between two checks of these connections and of the blocks, while there are any
 
 # Bytes of a handshake (RFC 26). A client sends about 600. Until it has accepted the key, the server sends at most the
@@ -51,7 +51,10 @@ class _Connection(NamedTuple):
 
 
 class Listener(Closing):
-    """A ROUTER `socket` on the same port of each address. One thread at a time may use it, or call close()."""
+    """A ZeroMQ ROUTER `socket` that listens on one port at several addresses, and limits unauthenticated connections.
+
+    Only one thread at a time may use the socket or call close().
+    """
 
     def __init__(
         self,
@@ -64,8 +67,10 @@ class Listener(Closing):
         *,
         absent_ok: bool = False,
     ) -> None:
-        """`port`: 0 selects a free one. `absent_ok`: an IP address that this host does not have is served as soon as it
-        appears. Raises WireError.
+        """Listen on `port` at each address, and start the thread that limits connections. Raises WireError.
+
+        Port 0 selects a free port. With `absent_ok`, an IP address that this host does not have is served as soon as it
+        appears.
         """
         self.port, self._authenticator = port, authenticator
         self._pending: dict[int, _Connection] = {}  # the unauthenticated connections by descriptor, the oldest first
@@ -92,7 +97,10 @@ class Listener(Closing):
         self._stack.close()
 
     def _free_port(self) -> None:
-        """Wait for libzmq, which closes its listeners in the background. This needs no further descriptor."""
+        """Close the socket, and wait until libzmq has closed its listening sockets, which it does in the background.
+
+        The wait uses the existing monitor, so it works even if no descriptor is free.
+        """
         self.socket.close()
         while self._monitor.poll(sockets.HANDSHAKE_MS) and sockets.next_event(self._monitor) == zmq.EVENT_ACCEPTED:
             pass
@@ -145,7 +153,7 @@ class Listener(Closing):
             self._authenticator.on_fatal(error)
 
     def _add(self, fd: int) -> str | None:
-        """Record an accepted connection, and return its source. None: it has closed."""
+        """Record an accepted connection as unauthenticated, and return its source address. None: it has closed."""
         connection = self._inspect(fd)
         if connection is None or connection.cookie == self._counted.get(fd):
             return None
@@ -154,7 +162,7 @@ class Listener(Closing):
         return connection.source
 
     def _trim(self, fds: list[int], limit: int) -> None:
-        """End connections until `limit` of these remain: each time the oldest from the source that has the most."""
+        """End connections among `fds` until `limit` remain: each time the oldest from the source that has the most."""
         while len(fds) > limit:
             ((source, _),) = Counter(self._pending[fd].source for fd in fds).most_common(1)
             fds.remove(oldest := next(fd for fd in fds if self._pending[fd].source == source))

@@ -1,7 +1,7 @@
 """The control messages and their encoding (docs/reference/wire-protocol.md, section 3). Pure.
 
 The annotations of a JSON message are its schema (util/codec.py). encode() rejects every value that the peer's decode()
-would reject, so that an error is reported by its sender. The only exception is FrameError, which names the field.
+would reject, so that an error is reported by its sender. The functions raise only FrameError, which names the field.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ _Ranges: TypeAlias = Annotated[
 @serializable
 @dataclass(frozen=True, slots=True)
 class ClientNetwork:
-    """What both hosts need, besides the guest's configuration, to probe the network of its clients."""
+    """The settings that both hosts need, besides the guest's configuration, to probe the network of its clients."""
 
     probe_address: Annotated[Identifier, Require(normalized_address, "is not an IP address")] | None = None
     uplinked: Annotated[tuple[Identifier, ...], Length(0, 256)] = ()  # the bridges that have an uplink on the primary
@@ -202,7 +202,7 @@ class Hello:
     first_epoch: Positive  # the first epoch that this session will send
     resume: bool  # the secondary has already accepted this session
     generations: _Generations = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
-    arbiter: ArbiterKind = ArbiterKind.PAIR  # which has decided `term`
+    arbiter: ArbiterKind = ArbiterKind.PAIR  # the arbiter that has decided `term`
     colo: bool = False  # the primary has --mode colo
     network: ClientNetwork = ClientNetwork()
     disks: DiskLineage = field(default_factory=DiskLineage)
@@ -299,7 +299,7 @@ class HolesRequest:
 @serializable
 @dataclass(frozen=True, slots=True)
 class ContentReply:
-    """The reply to a ContentRequest."""
+    """The reply to a ContentRequest: checksums of the primary's volumes at the requested extents."""
 
     content: _Content  # by disk
 
@@ -312,9 +312,9 @@ class SwitchoverRequest:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """Asks the secondary to start the guest. The primary has stored that, and keeps its copy paused and blocked."""
+    """Asks the secondary to start the guest. The primary has stored the handover, and keeps its own copy paused."""
 
-    epoch: Positive  # the last one, which the secondary has acknowledged
+    epoch: Positive  # the last epoch that the secondary has acknowledged
     uuid: Uuid  # identifies the guest to a secondary that has no session, because it has restarted or failed over
     # In a yield: what has failed on the primary's host, and how.
     resource: Resource | None = None
@@ -342,7 +342,7 @@ class ColoRequest:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Replaces these fields of the session's Hello after a reload. It is repeated, and has no reply."""
+    """Replaces the same fields of the session's Hello after an option reload. It is repeated, and has no reply."""
 
     interval_ns: Positive
     colo: bool
@@ -352,11 +352,11 @@ class Settings:
 @serializable
 @dataclass(frozen=True, slots=True)
 class SyncRequest:
-    """Keeps a full sync in a host's queue (daemon/sync_queue.py). It is repeated, and each one gets a SyncGrant."""
+    """Enters or keeps a full sync in a host's sync queue (daemon/sync_queue.py). Each repetition gets a SyncGrant."""
 
     remaining_bytes: Count  # an estimate, which orders the queue; 0: the sync leaves it
     _: KW_ONLY
-    short: bool = False  # it has copied little so far, and waits for no other
+    short: bool = False  # the sync has copied little so far, and waits for no other sync
     stalled: bool = False  # it makes no progress, so no other waits for it
     learner: bool = False  # it waits for all syncs that protect a guest
 
@@ -392,7 +392,10 @@ class LearnerHello:
 
 @dataclass(frozen=True, slots=True)
 class SyncPoint:
-    """A learner's volumes equal this epoch of its session, outside the regions in RESYNC since the last SyncPoint."""
+    """Marks a sync point: the learner's volumes equal the owner's at `epoch`, except in the dirty regions.
+
+    The dirty regions are those that RESYNC frames have listed since the last SyncPoint.
+    """
 
     epoch: int
 
@@ -417,7 +420,7 @@ class StartRequest:
     generations: _Generations  # of the sender's copy
     domain: _DomainIdentity = ""  # identity_of() that copy's domain; "": it does not run
     discarded: bool = False  # an operator has discarded that copy, which resolves a split brain
-    arbiter: ArbiterKind = ArbiterKind.PAIR  # which has decided `adopted_term`
+    arbiter: ArbiterKind = ArbiterKind.PAIR  # the arbiter that has decided `adopted_term`
     adopted_term: Count = 0  # the sender's
     # What the sender has read at StartReply.extents; empty in the first request. None: the guest has no disks.
     content: _Content | None = None
@@ -433,7 +436,7 @@ class SyncedDisks:
     """Describes the secondary's volumes of the guest's disks, as they are on stable storage."""
 
     session: _SessionId  # random; identifies the epochs of the session that HELLO_ACK accepts
-    epoch: Count  # the last one, of any session, that has changed a disk; 0: the volumes are inconsistent
+    epoch: Count  # the last epoch, of any session, that has changed a disk; 0: the volumes are inconsistent
     # By index in DomainInfo.disks. A volume without a baseline can differ anywhere.
     baselines: _Baselines = field(default_factory=dict)
     resume: _ResumePoint | None = None  # the progress of an interrupted resync; only with epoch 0
@@ -479,7 +482,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatAck:
-    """The reply to a Heartbeat."""
+    """The reply to a Heartbeat. It reports the state of the replica, of its volumes and of the secondary's host."""
 
     count: int  # as in the heartbeat
     sent_ns: int  # as in the heartbeat
@@ -541,14 +544,14 @@ class EngineLostAck:
 
 @dataclass(frozen=True, slots=True)
 class NoReplica:
-    """Precedes a HelloAck that is delayed, and whose `replica_epoch` will be None. Output need not wait for it."""
+    """Reports that the secondary has no replica, so the primary can release output before a delayed HelloAck."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
 class ShutdownRequest:
-    """Requests an Invalidate, without which a secondary that is shutting down must not drop the replica."""
+    """Reports that the secondary is shutting down, and requests an Invalidate, so that it may drop the replica."""
 
     session: int
 
@@ -556,14 +559,14 @@ class ShutdownRequest:
 @serializable
 @dataclass(frozen=True, slots=True)
 class ContentRequest:
-    """Precedes HelloAck. Requests checksums of the primary's volumes where the secondary has samples of its own."""
+    """Requests checksums of the primary's volumes at the extents that the secondary has sampled. Precedes HelloAck."""
 
     extents: _Extents  # offsets and lengths in bytes, by disk
 
 
 @dataclass(frozen=True, slots=True)
 class RegionsReply:
-    """The reply to a RegionsRequest."""
+    """The reply to a RegionsRequest: the digests of the requested regions of the secondary's volume."""
 
     number: int  # as in the request
     epoch: int  # the regions contained at least this epoch; 0: the volumes are inconsistent
@@ -573,7 +576,7 @@ class RegionsReply:
 @serializable
 @dataclass(frozen=True, slots=True)
 class HolesReply:
-    """The reply to a HolesRequest."""
+    """The reply to a HolesRequest: a bitmap of the requested regions that are holes in the secondary's volume."""
 
     number: _U64  # as in the request
     holes: Annotated[bytes, Length(0, regions.WINDOW // 8)]  # regions.pack_bits(); 1: a hole without pending writes
@@ -582,7 +585,7 @@ class HolesReply:
 @serializable
 @dataclass(frozen=True, slots=True)
 class SyncGrant:
-    """The reply to a SyncRequest."""
+    """The reply to a SyncRequest: how many syncs are ahead in the host's sync queue, and the allowed rate."""
 
     ahead: Count = 0  # the syncs for which this one has to wait
     bytes_per_s: Positive | None = None  # its share of the host's --sync-rate; None: unlimited
@@ -591,7 +594,7 @@ class SyncGrant:
 @serializable
 @dataclass(frozen=True, slots=True)
 class SwitchoverReply:
-    """The reply to a SwitchoverRequest."""
+    """The reply to a SwitchoverRequest. Without a `problem`, the secondary could start the guest now."""
 
     problem: _Problem | None = None  # why the secondary could not start the guest
 
@@ -605,14 +608,14 @@ class HandoverOutcome(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True)
 class HandoverReply:
-    """The reply to a Handover. It is sent again when the outcome changes."""
+    """The reply to a Handover: whether the secondary has started the guest. It is sent again when that changes."""
 
     outcome: HandoverOutcome
     problem: _Problem | None = None  # why the guest does not run there
 
 
 class SecondaryVmState(StrEnum):
-    NONE = "none"  # none is requested
+    NONE = "none"  # no secondary VM is requested
     CREATING = "creating"  # it is being built, until its first rollback ends
     ROLLING_BACK = "rolling-back"  # a later epoch than `base` is acknowledged, and the VM does not run from it yet
     COMPARING = "comparing"  # it runs from `base`, and its output is compared
@@ -665,7 +668,7 @@ class FenceStatus(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True)
 class CheckReply:
-    """The reply to a CheckRequest."""
+    """The reply to a CheckRequest: the secondary's findings on whether it could protect the guest and fail it over."""
 
     release: _ShortText  # of checkpointd
     readiness: Annotated[tuple[_CheckResult, ...], Length(0, 32)]  # see secondary/guest/readiness.py
@@ -685,7 +688,7 @@ class CheckReply:
 @serializable
 @dataclass(frozen=True, slots=True)
 class StartReply:
-    """The reply to a StartRequest."""
+    """The reply to a StartRequest: the secondary's objection to the start, or the disk extents it needs to decide."""
 
     objection: _Problem | None = None  # its code is one of ha.start_rules.RefusalCode
     extents: _Extents = field(default_factory=dict)  # if not empty, repeat the request with their content

@@ -60,13 +60,13 @@ class RequestConnection:
         )
 
     def _send(self, message: FromPrimary, session: int, timeout: float) -> None:
-        """Drop the message if the connection has ended, and is not restored within `timeout` s."""
+        """Send a message. It is dropped if the connection has ended, and is not restored within `timeout` s."""
         self._socket.setsockopt(zmq.SNDTIMEO, round(timeout * 1000))
         with suppress(zmq.Again):
             self._socket.send_multipart(encode(message, session=session, term=0, version=self._version))
 
     def _decode(self, parts: list[bytes], session: int) -> Message | None:
-        """Return a received message, or None if it replies to another request. Raises WireError."""
+        """Decode a received message. Returns None if it replies to another request. Raises WireError."""
         try:
             header, payload = unpack_message(parts, Channel.CONTROL_TO_PRIMARY)
             return decode_payload(header, payload) if header.session == session else None

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 LOOPBACK: Final = frozenset({"127.0.0.1", "::1"})
 KNOWN_RATE: Final = 512  # connections per s from each known address; a hundred guests may reconnect at once
-UNKNOWN_RATE: Final = 64  # from all others together; a handshake takes under 1 ms of CPU time
+UNKNOWN_RATE: Final = 64  # the same from all other addresses together; a handshake takes under 1 ms of CPU time
 BLOCK_MAX: Final = 10.0  # s; also for how long the main sources of a flood are blocked
 BLOCKED_MAX: Final = 32  # unknown addresses; the kernel limits a filter's size
 LOG_INTERVAL: Final = 60.0  # s
@@ -44,8 +44,10 @@ class RateLimit:
         self._all_unknown = -math.inf
 
     def update(self, sources: Iterable[str | None], known: frozenset[str], now: float) -> tuple[bool, frozenset[str]]:
-        """Count new connections; None: one that has closed before its source was read. `now` is in s. Return True
-        and the only addresses that may connect, or False and those that may not.
+        """Count new connections by their source addresses, and return the filter rule that applies at `now`, in s.
+
+        A source of None is a connection that has closed before its address was read. The rule is (True, the only
+        addresses that may connect) or (False, the addresses that may not).
         """
         if now >= self._second + 1:
             self._second, self.counts = now, Counter()
@@ -83,7 +85,7 @@ class PortFilter:
         return any(self._applied)
 
     def update(self, sources: Iterable[str | None], known: frozenset[str] = LOOPBACK) -> None:
-        """See RateLimit.update(). Raises nothing."""
+        """Count new connections by source address, and update the kernel's filter on each socket. Raises nothing."""
         now = time.monotonic()
         if (rule := self._limit.update(sources, known, now)) == self._applied:
             return

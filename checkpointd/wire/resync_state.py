@@ -21,7 +21,10 @@ PACKED_MAX: Final = _SESSION.size + SPANS_MAX * _SPAN.size  # bytes
 
 
 class Span(NamedTuple):
-    """Consecutive regions, from the end of the previous span. Regions are numbered across all disks of the guest."""
+    """A run of regions that are equally up to date on the secondary. It starts at the end of the previous span.
+
+    Regions are numbered across all disks of the guest.
+    """
 
     end: int  # the first region after the span
     closed: int  # the secondary has all writes to the span up to this epoch of the write log; 0: its content is unknown
@@ -35,7 +38,7 @@ class ResumePoint(NamedTuple):
 
     @property
     def known(self) -> int:
-        """How many regions, counted from the first, need no comparison."""
+        """The number of leading regions whose content on the secondary is known, so that they need no comparison."""
         return max((span.end for span in self.spans if span.closed), default=0)
 
     def advanced(self, end: int, closed: int) -> ResumePoint:

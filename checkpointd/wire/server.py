@@ -57,7 +57,7 @@ class Peer:
     key: bytes  # the peer's authenticated public key, 40 characters of Z85
     route: bytes  # identifies the connection to its ROUTER socket
     address: str = ""  # the peer's IP address, as TCP reports it
-    version: int | None = field(default=None, compare=False)  # of its message, and so of the replies to that
+    version: int | None = field(default=None, compare=False)  # the protocol version of its message; replies use it
 
     def __str__(self) -> str:
         return f"peer {self.key.decode('ascii')} ({self.route.hex()})"
@@ -145,8 +145,9 @@ class ReplicationServer:
         self._wake.set()
 
     def watch(self, fd: int, on_readable: Callable[[], None]) -> None:
-        """Call `on_readable` once in each iteration in which `fd` is readable, and rarely when it is not. Only for the
-        server thread.
+        """Call `on_readable` once in each iteration of the server's loop in which `fd` is readable.
+
+        Spurious calls are possible. Only the server thread may call this method.
         """
         self._watched[fd] = on_readable
         self._poller.register(fd, zmq.POLLIN)
@@ -176,7 +177,7 @@ class ReplicationServer:
         return _send(self._bulk, [peer.route, *pack_message(header, payload, peer.version)])
 
     def send_ack(self, peer: Peer, ack: Ack, *, session: int, term: int) -> None:
-        """Acknowledge a part to a peer that `on_bulk` was called with. If its queue is full, a later tick does."""
+        """Acknowledge a part to a peer that `on_bulk` was called with. If its queue is full, each tick retries."""
         self._confirm(peer, Header(Kind.ACK, session, term, ack.epoch, ack.part, flags=FLAG * ack.final))
 
     @property
@@ -211,8 +212,10 @@ class ReplicationServer:
                     on_readable()
 
     def _receive_bulk(self, started_ns: int) -> None:
-        """Receive a batch, and further ones for as much CPU time as this iteration has taken since `started_ns`.
-        Otherwise a host that is short of CPU time would spend it all on ticks and heartbeats.
+        """Receive a batch of bulk frames, and further batches for as long as the iteration's other work has taken.
+
+        `started_ns` is the thread's CPU time at the start of the iteration. With only one batch, a host that is short
+        of CPU time would spend it all on ticks and heartbeats.
         """
         end_ns = 2 * thread_time_ns() - started_ns
         while self._receive(self._bulk, Channel.BULK_TO_SECONDARY, _BULK_BATCH) and thread_time_ns() < end_ns:
@@ -230,7 +233,7 @@ class ReplicationServer:
             self._posted.popleft()()
 
     def _receive(self, socket: Socket, channel: Channel, limit: int) -> bool:
-        """Pass the pending messages of one port to their callback. Return True if that has ended at `limit` frames."""
+        """Pass the pending messages of one port to their callback, up to `limit` frames. Return True at the limit."""
         while limit > 0 and is_readable(socket):
             route, *parts = receive_message(socket)
             limit -= max(1, len(parts[0]) // HEADER_BYTES)  # even a small frame may decompress to 1 MiB
@@ -269,7 +272,10 @@ class ReplicationServer:
         self._on_bulk(peer, frames)
 
     def _offer_versions(self, peer: Peer) -> None:
-        """Reply to a message of an unsupported version. A later release falls back; an earlier one cannot."""
+        """Reply to a message of an unsupported protocol version with the range of versions that this host supports.
+
+        A peer with a later release falls back to a common version. One with an earlier release cannot, which is logged.
+        """
         _send(self._control, [peer.route, versions.notice()])
         if (peer.version or 0) < versions.SUPPORTED.oldest and self._is_first_report(peer):
             log.warning(

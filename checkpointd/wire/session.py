@@ -27,11 +27,11 @@ REPLY_TIMEOUT_MAX_NS: Final = 60_000_000_000
 TIMEOUT_DECAY: Final = 4  # while replies arrive, the timeout shrinks by the elapsed time divided by this
 BLOCKED_RETRY_NS: Final = 20_000_000  # until the next attempt, if a connected socket does not accept a message
 ROUND_TRIPS: Final = 20  # heartbeats that must be answered before their shortest round trip is reported
-# Heartbeats must not take all of a slow link, or of a busy secondary. So their period is this many times the delay of
-# their replies, up to this fraction of either host's timeout.
+# Heartbeats must not take all of a slow link, or of a busy secondary. So their period is STRETCH times the delay of
+# their replies, and at most 1 / STRETCH of either host's peer timeout.
 STRETCH: Final = 4
-MAX_PERIODS: Final = 12  # usual ones, however long the timeouts are; the secondary's reports arrive that late
-DELAY_DECAY: Final = 0.9  # of the longest recent delay, with each reply
+MAX_PERIODS: Final = 12  # limit of that period, in usual periods, because the replies carry the secondary's reports
+DELAY_DECAY: Final = 0.9  # each reply multiplies the longest recent delay by this
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class ControlSession:
         self.rtt_ns: int | None = None  # of the last answered heartbeat; the link's thread clears it
         self._replies = 0  # heartbeats answered on this connection
         self._shortest_ns = 0  # the shortest of their round trips
-        self.delay_ns = 0  # by which recent ones have exceeded that, in the queues of the link and of the secondary
+        self.delay_ns = 0  # excess of recent round trips over the shortest: queueing on the link and in the secondary
         self.peer_timeout_ns = 0  # the primary's; the link's owner sets it
         self._secondary_timeout_ns = math.inf  # as in the last HELLO_ACK
 
@@ -106,7 +106,7 @@ class ControlSession:
             self._set_timeout(self._timeout_ns)
 
     def open(self, hello: Hello, now: int) -> None:
-        """Open the session of this Hello, in place of any earlier one."""
+        """Start a new session, which replaces any earlier one. `hello` and the first heartbeat are due at once."""
         self._hello = hello
         self._hello_at = self._heartbeat_at = self._received_at = now
         self._count = 0
@@ -140,7 +140,7 @@ class ControlSession:
         return now - self._received_at >= self._timeout_ns
 
     def due(self, now: int, progress: LoopProgress) -> Hello | Heartbeat | None:
-        """Return a message that must be sent now, if any. Then call sent() or blocked(), and repeat."""
+        """Return the next message that is due, or None. The caller then calls sent() or blocked(), and this again."""
         if not self._connected or self._hello is None or self._refused:
             return None
         if self._hello_at is not None and now >= self._hello_at:

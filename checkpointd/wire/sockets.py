@@ -46,7 +46,7 @@ HANDSHAKE_MS: Final = 5000
 # The primary needs 4 round trips. It waits longer than the secondary, which therefore ends a failing handshake.
 CLIENT_HANDSHAKE_MS: Final = 2 * HANDSHAKE_MS
 CONNECT_MS: Final = 2000  # by default the kernel retries for two minutes, and detects a returning peer late
-RECONNECT_MS: Final = 100  # before the first retry; libzmq doubles it up to the next
+RECONNECT_MS: Final = 100  # before the first retry; libzmq doubles it up to RECONNECT_MAX_MS
 RECONNECT_MAX_MS: Final = 1000
 
 # I/O threads for the secondary's bulk connections. libzmq assigns each to the thread that has the fewest, so up to this
@@ -63,7 +63,7 @@ _monitors: Final = itertools.count()  # each monitor needs a unique address in i
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """The options in which the sockets of the two connections differ."""
+    """The socket options that differ between the control connection and the bulk connection."""
 
     io_threads: int  # the context's I/O threads that may serve them, as bits of ZMQ_AFFINITY
     waiting: int  # the high-water mark in messages, per direction and end
@@ -79,9 +79,9 @@ class Traffic:
 # from the low-delay bit alone: TC_PRIO_INTERACTIVE, the first band of pfifo_fast and prio.
 CONTROL_TOS: Final = 0xC0 | 0x10
 
-# They share no I/O thread, because encrypting pages saturates one and must not delay heartbeats. Control: more
-# messages than are ever outstanding; heartbeats are far more frequent than the probes. Bulk: 16 messages of 1 MiB, as
-# many as a primary may have in flight (credit.MAX_CREDIT).
+# Control and bulk share no I/O thread, because encrypting pages saturates one and must not delay heartbeats. Control:
+# more messages than are ever outstanding; heartbeats are far more frequent than the probes. Bulk: 16 messages of 1 MiB,
+# as many as a primary may have in flight (credit.MAX_CREDIT).
 CONTROL: Final = Traffic(io_threads=1, waiting=64, payload_max=CONTROL_PAYLOAD_MAX, keepalive=(1, 2), tos=CONTROL_TOS)
 BULK: Final = Traffic(io_threads=_ALL_BUT_FIRST, waiting=16, payload_max=BULK_PAYLOAD_MAX, keepalive=(5, 5))
 
@@ -122,8 +122,9 @@ def is_loopback(host: str) -> bool:
 
 
 def new_context(bulk_threads: int = 1) -> Context:
-    """Create the ZeroMQ context of this process, with one more I/O thread for control. Its term() waits until
-    all sockets are closed. Raises WireError if this libzmq cannot encrypt.
+    """Create this process's ZeroMQ context, with `bulk_threads` I/O threads for bulk traffic and one for control.
+
+    Its term() waits until all sockets are closed. Raises WireError if this libzmq cannot encrypt.
     """
     if not zmq.has("curve"):
         raise WireError("This libzmq has no CURVE encryption. Install a build with libsodium.")
@@ -212,14 +213,14 @@ def is_readable(socket: Socket) -> bool:
 
 
 def send_message(socket: Socket, parts: Sequence[BytesLike]) -> None:
-    """Like send_multipart() with NOBLOCK, whose type checks and enums take longer than sending. Raises zmq.ZMQError."""
+    """Send a multipart message without blocking. Faster than send_multipart(). Raises zmq.ZMQError."""
     for part in parts[:-1]:
         socket.send(part, _MORE_PARTS)
     socket.send(parts[-1], _LAST_PART)
 
 
 def receive_message(socket: Socket) -> list[zmq.Frame]:
-    """Like recv_multipart() without a copy, or a query of a socket option for each part. Raises zmq.Again."""
+    """Receive a multipart message without blocking or copying. Faster than recv_multipart(). Raises zmq.Again."""
     parts = [socket.recv(_LAST_PART, copy=False)]
     while parts[-1].more:
         parts.append(socket.recv(_LAST_PART, copy=False))
@@ -240,7 +241,7 @@ def next_event_with_value(monitor: Socket) -> tuple[zmq.Event, int]:
 
 
 class TcpBytes(NamedTuple):
-    """The counters of a TCP connection."""
+    """The bytes that a TCP connection has sent and received, as counted by the kernel."""
 
     sent: int = 0  # and acknowledged by the peer's kernel
     received: int = 0

@@ -59,7 +59,7 @@ class SupervisorLink:
     def send(self, message: FromPrimary) -> bool:
         """Send a message, over a new connection if the old one has brought no answer for too long.
 
-        A copy takes each link, because these messages are repeated anyway, so their order does not matter.
+        One copy is sent over each link. That may reorder messages, which is harmless, because they are repeated anyway.
         Returns False if there is no connection: the message is then dropped.
         """
         now = self._clock()

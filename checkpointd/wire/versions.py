@@ -63,7 +63,7 @@ def downgrade(document: dict[str, Any], kind: str, version: int) -> None:
 
 
 def upgrade(document: dict[str, Any], kind: str, version: int) -> None:
-    """Set the fields that `version` does not have in a JSON payload of that version."""
+    """Add the fields that `version` does not have to a JSON payload of that version, with their assumed values."""
     for parent, field in _missing_fields(document, kind, version):
         parent[field.path[-1]] = field.assumed
 
@@ -87,7 +87,7 @@ def version_of(header: bytes | bytearray | memoryview) -> int | None:
 
 
 def notice() -> bytes:
-    """Return the reply to a control message of an unsupported version."""
+    """Return the VERSIONS notice: the range of supported versions, in reply to a message of an unsupported one."""
     return _NOTICE.pack(MAGIC, 0, *SUPPORTED)
 
 

@@ -52,9 +52,9 @@ class Authenticator:
         self._stamp: object = None  # KeySource.stamp() of the keys in `_trusted`; None: the keys have to be read
         self._trusted: frozenset[bytes] = frozenset()
         self._logged_keys: set[bytes] = set()
-        self._registered = LOOPBACK  # and the IP addresses among KeySource.names()
+        self._registered = LOOPBACK  # later also the IP addresses among KeySource.names()
         self._sources: dict[str, bytes] = {}  # the key of the last handshake from other addresses, the oldest first
-        self.addresses = LOOPBACK  # the known addresses: those of both. Any thread may read them
+        self.addresses = LOOPBACK  # the known addresses: `_registered` and `_sources`. Any thread may read them
         self._error = ""  # why the keys cannot be read
         self.accepted = 0  # handshakes since the start
         self.denied = 0
@@ -66,7 +66,7 @@ class Authenticator:
         self._thread.start()
 
     def reload(self) -> None:
-        """Have `addresses` updated without a handshake. Thread-safe, and does not wait."""
+        """Request that the thread reread changed keys and update `addresses`. Thread-safe, and does not wait."""
         self._wake.set()
 
     def close(self) -> None:

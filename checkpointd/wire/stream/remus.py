@@ -74,8 +74,9 @@ class RemusStream:
         self._write(page_data)
 
     def zero(self, words: BytesLike) -> None:
-        """Write pages of zeros, given by their pfn words (u64 each). The stream has no short form for such a page, so
-        all its zeros are written.
+        """Write PAGE_DATA records with a page of zeros for each pfn word (u64) in `words`.
+
+        The stream has no short form for such a page, so all its zeros are written.
         """
         for batch in _batches(words, ZERO_PAGES):
             nbytes = len(batch) // WORD * PAGE_SIZE
@@ -95,7 +96,7 @@ class RemusStream:
         self._write(b"".join((context, seal(devices))))
 
     def end(self, context: BytesLike, devices: BytesLike = b"") -> None:
-        """Write the tail of a plain image, and the END records that close the stream."""
+        """End the stream as a plain image: write the last `context` and `devices` records, and the END records."""
         check_tail(context)
         self._write(b"".join((context, record(RecordType.END), devices, record(LibxlType.END))))
 

@@ -146,7 +146,7 @@ class Verifier:
         return report
 
     def _stopped(self, reader: StreamReader) -> None:
-        """Report a stream that stops after a record and has no END, unless it stops between two epochs."""
+        """Report an error for a stream that stops after a record and has no END, unless it stops between two epochs."""
         position, order = reader.position, self._libxl or self._libxc
         if order.between_epochs:
             return
