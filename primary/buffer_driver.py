@@ -25,7 +25,11 @@ CLOSE_WAIT: Final = 0.2  # s after which close() abandons a thread that hangs in
 
 
 class BufferDriver:
-    """Epoch loop thread only. Another thread exchanges the claims, so that the loop does no I/O for them."""
+    """Resizes a guest's arenas and delta cache to follow its working set, within its share of --buffer-memory.
+
+    Only the epoch loop's thread may use it. Another thread exchanges the claims with the host's other primaries, so
+    that the loop does no I/O for them.
+    """
 
     def __init__(
         self,
@@ -36,7 +40,7 @@ class BufferDriver:
         run_dir: Path,
         clock: Clock,
     ) -> None:
-        """`machine` is only read. `report` passes an event and the time to it at once."""
+        """`machine` is only read. `report` passes an event and the current time to that state machine at once."""
         self.held = sizing.sizes.total  # pages
         self._machine = machine
         self._report = report
@@ -50,7 +54,7 @@ class BufferDriver:
 
     @property
     def shortage(self) -> int:
-        """The further pages that the guest's buffers would need for a working set that it rewrites."""
+        """The pages that the buffers lack to hold the guest's working set. 0 unless the guest rewrites its pages."""
         sizing = self._sizing
         return max(sizing.needed - max(self._share.limit, self.held), 0) if self._memory.working_set.is_rewritten else 0
 
@@ -61,7 +65,7 @@ class BufferDriver:
         self._poller.stop(CLOSE_WAIT)
 
     def limit_arena(self, pages: int) -> None:
-        """See Sizing.limit_arena()."""
+        """Limit the arenas to `pages`, the largest size whose parts the secondary accepts, and apply that at once."""
         self._sizing.limit_arena(pages)
         self._apply()
 
@@ -84,7 +88,10 @@ class BufferDriver:
             self._report(e.BuffersResized(sizes), self._clock())
 
     def _exchange(self) -> float:
-        """For the Poller. Without the table the use of the other guests is unknown, so nothing is granted."""
+        """Publish this guest's claim, and compute its grant from the other claims. Return the s until the next call.
+
+        If the shared file is unusable, the use of the other guests is unknown, so the buffers may not grow.
+        """
         claim = self._share.claim(self._sizing.wanted.total, self.held)
         others = [Claim(*entry) for entry in self._table.publish(self._clock.to_monotonic(self._clock()), *claim)]
         available = 0 if self._table.is_failing else available_memory()

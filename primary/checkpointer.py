@@ -74,7 +74,7 @@ class Checkpointer:
         epochs: EpochAllocator,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`disks`: None if no disks are replicated."""
+        """`disks` is None if the guest has no replicated disks."""
         self._domain = domain
         self._memory = memory
         self._disks = disks
@@ -86,13 +86,17 @@ class Checkpointer:
         self._suspend_state = SuspendState.RUNNING  # as last reported
         self._suspend_ns = 0  # how long the last suspend() has taken
         self._suspend_progress = io_stall.Progress("the device model")  # of the guest's writes, while a suspend fails
-        self._timed_out_ns: int | None = None  # when the last attempt did, unless the guest has suspended since
+        self._timed_out_ns: int | None = None  # when the last suspend timed out, unless the guest has suspended since
         self.sync = FullSync()
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
         self.pausing = False  # a native call is suspending the guest, or capturing a checkpoint
 
     def start_full_sync(self, peer_disks: SyncedDisks | None, *, peer_empty: bool) -> None:
-        """Mark every page as pending. `peer_disks`: the state of the secondary's disks; None: they are inconsistent."""
+        """Start a session's full sync: enable the dirty log, and mark every page as pending.
+
+        `peer_disks`: the state of the secondary's disks; None: they are inconsistent. `peer_empty`: the secondary has
+        no pages of this guest.
+        """
         if self._disks:
             self._disks.start_session(peer_disks)
         if not self._dirty_log_enabled:
@@ -253,7 +257,7 @@ class Checkpointer:
         return e.Staged(arena, 0, writes=writes, to_copy=self._count_resync(), sync_waits=sync_waits)
 
     def _count_resync(self) -> int:
-        """Return `to_copy`, and pass it to the sync's rate limit and status once it is known to exclude the holes."""
+        """Return the bytes that the disk resync has left, and pass them to the FullSync once they exclude the holes."""
         to_copy = self.to_copy
         if not (self._disks and self._disks.finds_holes):
             self.sync.resynced(to_copy, self._clock())
@@ -334,8 +338,10 @@ class Checkpointer:
         return None if state is before else e.SuspendDelayed(state)
 
     def device_model_waiting(self) -> bool:
-        """Return whether a suspend that depends only on the device model is pending or keeps timing out, and no disk
-        write has followed for io_stall.WAITING. Call this at each tick.
+        """Return whether the device model appears to hang, and so keeps the guest from suspending. Call at each tick.
+
+        That is the case if a suspend that depends only on the device model is pending or keeps timing out, and no disk
+        write has followed for io_stall.WAITING.
         """
         fails = self._timed_out_ns is not None and (
             self._suspend_state is SuspendState.PENDING or self._clock() - self._timed_out_ns < io_stall.WAITING * 1e9
@@ -345,7 +351,7 @@ class Checkpointer:
         return io_stall.is_waiting(self._suspend_progress.observe(written, self._clock() / 1e9, busy=busy))
 
     def maintain(self) -> None:
-        """Run MemoryCapture.maintain(), which resumes a guest that has suspended late. Raises DirtyLogLostError."""
+        """Resume a guest that has suspended late, and update its memory mappings. Raises DirtyLogLostError."""
         try:
             self._memory.maintain()
         except DirtyLogLostError:
@@ -360,7 +366,11 @@ class Checkpointer:
             )
 
     def scrub(self, record: EngineRecord, *, output_waiting: bool) -> e.Unprotectable | e.ReplicaUnreadable | None:
-        """Advance the disk scrub, and store a split brain. Call this periodically while the guest is protected."""
+        """Advance the disk scrub. Call this periodically while the guest is protected.
+
+        Returns an event if the scrub has found regions that are unreadable on the secondary or have diverged. A
+        divergence is first stored in `record` as a split brain.
+        """
         if self._disks is None:
             return None
         found, info = self._disks.scrub(self._clock() / 1e9, output_waiting=output_waiting), self._domain.info

@@ -36,7 +36,10 @@ REQUEST_INTERVAL_NS: Final = 500_000_000  # between two ColoRequest, whose repli
 
 @dataclass(frozen=True, slots=True)
 class ColoEvent:
-    """The fields of a StateChange. `before` and `state` are in history.COLO_STATES."""
+    """A change of the COLO state, with the fields that a StateChange in the history needs.
+
+    `before` and `state` are in history.COLO_STATES.
+    """
 
     before: str
     state: str
@@ -45,7 +48,7 @@ class ColoEvent:
 
 
 def history_events(before: ColoStatus, after: ColoStatus) -> Iterator[ColoEvent]:
-    """Yield what has happened between two consecutive statuses."""
+    """Yield the history's events for the changes between two consecutive COLO statuses."""
     if before.vm_lost_ns is None and after.vm_lost_ns is not None:
         text = "The secondary VM has ended after an output ack. The guest's memory is unprotected."
         yield ColoEvent(before.mode, "vm-lost", text, problems.VM_LOST.code)
@@ -59,7 +62,7 @@ def history_events(before: ColoStatus, after: ColoStatus) -> Iterator[ColoEvent]
 
 
 class EpochLoop(Protocol):
-    """The engine's driver, as called from its own thread."""
+    """The methods of the engine's driver that ColoDriver calls, on the epoch loop's thread."""
 
     def handle(self, event: e.PrimaryEvent) -> None:
         """Pass an event to the state machine, and execute its instructions."""
@@ -69,7 +72,7 @@ class EpochLoop(Protocol):
 
 
 class ColoDriver:
-    """Adds COLO to one engine while that is its mode. Epoch loop thread only, except status()."""
+    """Runs COLO for one engine while its --mode is colo. Only the epoch loop may call it, except status()."""
 
     def __init__(
         self,
@@ -83,7 +86,7 @@ class ColoDriver:
         loop: EpochLoop,
         clock: Clock,
     ) -> None:
-        """`machine` is only read. Events reach it through `loop`."""
+        """The state machine `machine` is only read. Events reach it through `loop`."""
         self._machine = machine
         self._output = output
         self._control = control
@@ -92,13 +95,13 @@ class ColoDriver:
         self._links = links
         self._loop = loop
         self._clock = clock
-        self._parameters = machine.policy  # as the policy has them
+        self._parameters = machine.policy  # as last passed to the COLO policy
         self._policy = ColoPolicy(machine.policy.interval.ns, machine.policy.max_output_delay_ns)
         self._feed: FeedThread | None = None
-        self._counted = Releases()  # the feed's totals that the policy has
-        self._attempt = 0  # of the feed
-        self._active = False  # as the scheduler has it
-        self._has_left = True  # as the state machine has it
+        self._counted = Releases()  # the feed's totals as last passed to the COLO policy
+        self._attempt = 0  # the attempt at COLO for which the feed was started
+        self._active = False  # as last reported by ColoChanged
+        self._has_left = True  # as last reported by ColoUseChanged
         self._next_request_ns = 0
         self._closed = -1  # the last output epoch that a checkpoint has closed
         self._paused_at: dict[int, int] = {}  # when the pause of each unacked epoch began
@@ -107,7 +110,7 @@ class ColoDriver:
         self.deadline: int | None = None  # when to call update() at the latest, in ns
 
     def status(self) -> ColoStatus | None:
-        """Return None in Remus mode. Thread-safe."""
+        """Return the state of COLO for `checkpointd status`, or None with --mode remus. Thread-safe."""
         return self._policy.status(self._clock()) if self._in_use else None
 
     @property
@@ -117,7 +120,7 @@ class ColoDriver:
     # ------------------------------------------------------------ results of the engine's instructions
 
     def staged(self, epoch: int, event: e.Staged) -> None:
-        """Record a checkpoint."""
+        """Record the checkpoint of `epoch` in the COLO policy, and announce it in the packet feed."""
         now = self._clock()
         self._paused_at[epoch] = now - event.pause_ns
         if (length_ns := self._policy.staged(epoch, now)) is not None:
@@ -153,8 +156,9 @@ class ColoDriver:
             self._loop.handle(e.CheckpointRequested(trigger))
 
     def on_output_read(self, waited_ns: int) -> None:
-        """Process a reading of the output buffer, whose oldest frame has waited for at least `waited_ns`. The feed
-        thread cannot time a frame whose record was lost.
+        """Request a checkpoint if the oldest frame in the output buffer, which has waited for `waited_ns`, is late.
+
+        The feed thread normally detects late frames, but it cannot time a frame whose record was lost.
         """
         now = self._clock()
         if self._policy.active and now >= self._policy.late_at(now - waited_ns) and not self._machine.in_flight:

@@ -22,7 +22,10 @@ CHECK_INTERVAL_NS = 60_000_000_000  # as on the secondary
 
 
 class SecondaryFencer:
-    """Runs the fence and its check on background threads, because they take seconds. Epoch loop thread only."""
+    """Fences the secondary's host, and checks the fence periodically. Only the epoch loop may call it.
+
+    Both run on background threads, because they take seconds.
+    """
 
     def __init__(
         self,
@@ -33,7 +36,7 @@ class SecondaryFencer:
         report: Callable[[e.PrimaryEvent], None],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`report` is called with the result, on the background thread."""
+        """`report` receives the result of each fence, PeerFenced or FenceFailed, usually on a background thread."""
         self.problem: Problem | None = None  # why the fence would fail; any thread may read it
         self._options = options
         self._info = info

@@ -51,7 +51,10 @@ BATCH: Final = 16  # regions per comparison; the learner reads one batch while t
 
 
 class LearnerSender:
-    """Runs sessions with one learner from its creation until it has failed, is final, or is stopped. Thread-safe."""
+    """Copies a guest's disks to one learner on its own thread, and retries failed sessions. Thread-safe.
+
+    It starts at its creation, and ends at stop(), at a permanent failure, or once a stopped guest's copy is complete.
+    """
 
     def __init__(
         self,
@@ -62,7 +65,7 @@ class LearnerSender:
         rate: Callable[[], int | None],
         clock: Clock,
     ) -> None:
-        """`rate` returns this host's current --sync-rate."""
+        """Start the copy from `source` to the learner `host`. `rate` returns this host's current --sync-rate."""
         self._source, self._host, self._keys = source, host, keys
         self._run_dir, self._rate, self._clock = run_dir, rate, clock
         self._progress = LearnerProgress(host.id, source.record.term, sum(source.info.disks.values()), clock())
@@ -112,7 +115,7 @@ class LearnerSender:
             self._cancel.wait(RETRY_DELAY)
 
     def _run_session(self, endpoint: Endpoint) -> None:
-        """Return only once a stopped guest's copy is final."""
+        """Copy the disks to the learner in one session. For a running guest, continue until cancelled."""
         source = self._source
         source.verify()
         with ExitStack() as stack:
@@ -135,7 +138,7 @@ class LearnerSender:
 
 
 class EngineLearner:
-    """The sender of one engine, if it has one. Thread-safe."""
+    """Starts and stops the copy of a running guest's disks to its learner, on behalf of one engine. Thread-safe."""
 
     def __init__(
         self,
@@ -147,7 +150,7 @@ class EngineLearner:
         options: Callable[[], PrimaryOptions],
         clock: Clock,
     ) -> None:
-        """`record`: as at the engine's start. `options` returns those in effect."""
+        """`record`: the guest's ownership record at the engine's start. `options` returns the options in effect."""
         self._records, self._record, self._domain, self._volumes = records, record, domain, volumes
         self._keys, self._options, self._clock = keys, options, clock
         self._lock = threading.Lock()
@@ -158,7 +161,7 @@ class EngineLearner:
         return running[0].status() if (running := self._running) else None
 
     def set(self, host: Host | None) -> None:
-        """End the present copy, and begin one to `host`. Raises DaemonError."""
+        """End the present copy, and begin one to the learner `host`, unless that is None. Raises DaemonError."""
         with self._lock:
             if self._running:
                 (sender, source), self._running = self._running, None
@@ -180,7 +183,10 @@ class EngineLearner:
 
 
 def _open(link: LearnerLink, source: LearnerSource) -> messages.LearnerAck:
-    """Start the session, and supply the evidence that the learner may overwrite its volumes."""
+    """Open the session with the learner, and return its acceptance. Raises WireError.
+
+    If the learner requests checksums, as evidence that it may overwrite its volumes, they are sent first.
+    """
     record = source.record
     link.send(
         messages.LearnerHello(
@@ -206,7 +212,7 @@ class _SyncQueues:
         self._due_ns = 0
 
     def renew(self, remaining_bytes: int, *, at_once: bool = False) -> None:
-        """Repeat the request if that is due, and update `limit`."""
+        """Repeat the request to both sync queues if that is due or `at_once`, and set `limit` to the granted rate."""
         if (now := self._clock()) < self._due_ns and not at_once:
             return
         self._due_ns = now + sync_driver.PERIOD_NS
@@ -219,7 +225,7 @@ class _SyncQueues:
 
 
 class _Rounds:
-    """The rounds of one session."""
+    """Runs the rounds of one session with a learner. Each sends the guest's new writes, and some missing regions."""
 
     def __init__(
         self,
@@ -240,7 +246,7 @@ class _Rounds:
         return sum(disk.missing.count for disk in self._disks) * REGION_BYTES
 
     def run(self, session: str, first_epoch: int, *, running: bool) -> None:
-        """Return once the learner has all data of a guest that is not `running`."""
+        """Run rounds until the learner has all data of a stopped guest. For a `running` guest, run until cancelled."""
         points = (SyncPoints(session, epoch, epoch) for epoch in count(first_epoch))
         point = next(points)
         for disk in self._disks:
@@ -270,7 +276,7 @@ class _Rounds:
                 disk.skip_holes(RegionSet(disk.number, regions.first, holes))
 
     def _store(self, point: SyncPoints) -> bool:
-        """Have the learner sync all data so far, and store its baselines. Return whether no region is dirty."""
+        """Have the learner sync its volumes and store the sync point `point`. Return True if no region is dirty."""
         failpoints.point("learner.point-created")
         dirty = [each for disk in self._disks for each in split(disk.number, disk.advance_baseline(point).dirty)]
         for regions in dirty:
@@ -315,8 +321,9 @@ class _Rounds:
         self._link.await_acks()
 
     def _missing_regions(self) -> Iterator[tuple[SourceDisk, int, bytes]]:
-        """Yield each missing region with the learner's digest; b"": it is a hole there. A digest stays valid across
-        rounds, because nothing is written to a missing region.
+        """Yield the disk, the number and the learner's digest of each missing region; b"": it is a hole there.
+
+        A digest stays valid across rounds, because nothing is written to a missing region.
         """
         requested: deque[tuple[SourceDisk, range, bool]] = deque()
 
@@ -353,7 +360,10 @@ class _Rounds:
         self._queues.renew(self._missing_bytes)
 
     def _send_inheritance(self, point: SyncPoints) -> None:
-        """Send the bitmaps for the guest's other hosts, which also hold for an exact copy."""
+        """Send the change logs' bitmaps for the guest's other hosts, which are also valid for an exact copy.
+
+        Raises ValueError if a volume was written after `point`.
+        """
         for disk in self._disks:
             if 1 in disk.sync.written(point):
                 raise ValueError("the volume was written during the copy")

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 REBOOT_TIMEOUT = 60.0  # s; time for the toolstack to create the new domain after a reboot
-# s; the same if it is unknown whether the guest reboots. xl destroys the domain, sleeps for 2 s, and creates it again.
+# s; the wait if it is unknown whether the guest reboots. xl destroys the domain, sleeps for 2 s, and creates it again.
 RECREATE_TIMEOUT = 10.0
 REBOOT_POLL = 0.05  # s; there is no event to wait for
 DESTROY_TIMEOUT = 10.0  # s; time for a destroyed domain to release its volumes
@@ -171,8 +171,10 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
 
 @contextmanager
 def _reporting_state_error(options: PrimaryOptions, uuid: str) -> Iterator[None]:
-    """Record a StateError for the supervisor of a dead engine, which then reports the guest as stranded. A guest could
-    cause other errors, and with an --unsafe option the replica may lack confirmed writes.
+    """Store a StateError from the block in the run directory, and re-raise it.
+
+    The supervisor of a dead engine then reports the guest as stranded. Other errors are not stored, because a guest
+    could cause them. Nothing is stored with an --unsafe option, because the replica may lack confirmed writes.
     """
     try:
         yield
@@ -214,8 +216,10 @@ def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainIn
 
 
 def _await_disks(hypervisor: Hypervisor, old: DomainInfo, stopped: Callable[[], bool]) -> DomainInfo:
-    """Return the description of a domain whose devices have changed; `old` if stopped. The toolstack lists a disk
-    before it has attached the volume. Raises NoSuchDomainError, and HypervisorError after ATTACH_TIMEOUT.
+    """Wait until all volumes of a domain whose devices have changed can be opened, and return its new description.
+
+    The toolstack lists a disk before it has attached the volume. Returns `old` once `stopped` returns True. Raises
+    NoSuchDomainError, and HypervisorError after ATTACH_TIMEOUT.
     """
     deadline = time.monotonic() + ATTACH_TIMEOUT
     while not stopped():
@@ -275,7 +279,10 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
 
 
 def _keep_shutdown_actions(hypervisor: Hypervisor, records: OwnershipStore, uuid: str) -> None:
-    """Leave a monitor process for a guest that this host still owns, however the primary exits."""
+    """Leave a monitor process that restarts or destroys the domain after its shutdown, if this host still owns it.
+
+    This runs however the primary exits. An error is only logged.
+    """
     try:
         record = records.load(uuid)
         if record.needs_shutdown_monitor and record.copy is Copy.CURRENT:
@@ -302,8 +309,10 @@ def _await_domain(
 def _after_reboot(
     hypervisor: Hypervisor, old: DomainInfo, stopped: Callable[[], bool], timeout: float = REBOOT_TIMEOUT
 ) -> DomainInfo | None:
-    """Return the guest's new domain after a reboot, or None if stopped. The old domain may linger briefly, and then
-    there is no domain for a while.
+    """Wait for the guest's new domain after a reboot, and return it. Returns None once `stopped` returns True.
+
+    The old domain may linger briefly, and then there is no domain for a while. Raises NoSuchDomainError after `timeout`
+    s.
     """
     found = _await_domain(hypervisor, old.uuid, stopped, timeout, other_than=old.domid)
     if found is None and not stopped():
@@ -325,7 +334,10 @@ def _protect(
     on_progress: Callable[[int, int], None] | None,
     unprotected: Problem | None,
 ) -> ExitStatus:
-    """Run one engine. `unprotected`: why the guest is known to have no replica; None: one may exist."""
+    """Attach to the domain, run one engine until it stops, and return its result.
+
+    `unprotected`: why the guest is known to have no replica; None: one may exist.
+    """
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.primary.peer import SecondaryLinks
     from checkpointd.primary.service import PrimaryService
@@ -410,7 +422,10 @@ def _protect(
 
 
 def _check_key(trust: KeyStore, secondary: Endpoint, engine: PrimaryService) -> float:
-    """End the replication if the secondary's key was removed. Runs in its own thread, because the disk may hang."""
+    """Abort the engine if the secondary's key is no longer trusted. Return the s until the next check.
+
+    This runs in its own thread, because the disk may hang.
+    """
     if secondary.key in trust.withdrawn():
         message = f"This host no longer trusts the key of the secondary at {secondary.host}."
         engine.abort(Problem("key-denied", message, "Protect the guest with another host."))

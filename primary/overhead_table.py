@@ -19,15 +19,18 @@ EXPIRY_NS: Final = 2_000_000_000  # of an entry; four periods, because threads a
 
 
 class OverheadTable(SlotTable):
-    """One primary's access to the file."""
+    """Publishes the CPU share that one guest's checkpoints use, and reads the shares of the host's other guests."""
 
     def __init__(self, run_dir: Path) -> None:
         super().__init__(run_dir / NAME, SLOT, EXPIRY_NS, "--max-overhead")
         self.neighbours: tuple[float, ...] = ()  # the result of the last poll(); any thread may read it
-        self._previous: tuple[int, int] | None = None  # its `spent_ns` and its time
+        self._previous: tuple[int, int] | None = None  # `spent_ns` and the time at the last poll()
 
     def poll(self, spent_ns: int) -> float:
-        """Exchange the share since the last call, for a Poller. `spent_ns`: the guest's total cost."""
+        """Publish the guest's CPU share since the last call, and update `neighbours`. Return the s until the next call.
+
+        `spent_ns`: the total cost of the guest's checkpoints so far.
+        """
         now = time.monotonic_ns()
         if self._previous:
             spent_then, then = self._previous

@@ -25,7 +25,7 @@ SETTINGS_INTERVAL_NS = 1_000_000_000  # SETTINGS has no reply; a repetition repa
 
 @dataclass(frozen=True)
 class SecondaryLinks:
-    """The addresses of one secondary, and the connections that follow its control link."""
+    """Creates the bulk and packet feed connections to one secondary, at the address that the control link selects."""
 
     context: Context
     endpoint: Endpoint
@@ -55,7 +55,10 @@ class SessionMessage:
 
 
 class SecondaryPeer:
-    """The primary's view of its secondary. Epoch loop thread only, except receive()."""
+    """Keeps the session with the secondary: builds HELLO, stores the latest replies, and turns messages into events.
+
+    Only the epoch loop's thread may use it, except receive().
+    """
 
     def __init__(
         self,
@@ -67,8 +70,10 @@ class SecondaryPeer:
         *,
         lossless: bool,
     ) -> None:
-        """`record`: as at the engine's start. `part_bytes`: the memory that a part of the smallest arena can take on
-        the secondary. `lossless`: as in Hello.
+        """Begin the first session. `record` is the guest's ownership record at the engine's start.
+
+        `part_bytes`: the memory that a part of the smallest arena can take on the secondary. `lossless`: no --unsafe
+        option lets output or disk writes bypass replication.
         """
         self._lossless = lossless
         self._domain = domain
@@ -76,16 +81,16 @@ class SecondaryPeer:
         self._links = links
         self._part_bytes = part_bytes
         self.settings = settings
-        self._settings_due_ns: int | None = None  # None: they are those of the session's first HELLO
+        self._settings_due_ns: int | None = None  # None: the settings are unchanged since the session's first HELLO
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
-        self.disks_accepted = False  # one of them has described the secondary's volumes
+        self.disks_accepted = False  # some HELLO_ACK has described the secondary's volumes
         self._process: HostIdentity | None = None  # the process that accepted the last session
         self._synced_epoch = 0  # in the last HEARTBEAT_ACK; used only by receive()
         self.heartbeat_ack: messages.HeartbeatAck | None = None  # the latest; any thread may read it
         self.begin_session()
 
     def begin_session(self) -> None:
-        """Choose a new session, and pass it to the supervisor before its first message."""
+        """Choose a new session number and digest key, and pass the session to the supervisor before it is used."""
         self._settings_due_ns = None
         self._seed = secrets.token_bytes(SEED_BYTES)
         number = secrets.randbits(64) or 1  # 0 means none

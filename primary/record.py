@@ -19,8 +19,10 @@ log = logging.getLogger(__name__)
 
 
 class EngineRecord:
-    """Reads and writes the record until the arbiter reports that it has ended the engine. That is checked under the
-    record's lock. Unless noted, the methods then raise OwnershipError, and StateError if the record is inaccessible.
+    """Reads and updates a guest's ownership record for one engine, unless the cluster has ended that engine's term.
+
+    The arbiter checks for that under the record's lock. Unless noted, the methods then raise OwnershipError. They raise
+    StateError if the record is inaccessible.
     """
 
     def __init__(self, store: OwnershipStore, info: DomainInfo, arbiter: OwnerArbiter) -> None:
@@ -39,8 +41,10 @@ class EngineRecord:
         self.update(lambda old: old.diverged(problem))
 
     def store_exit(self, run_dir: Path, status: ExitStatus) -> bool:
-        """Store the engine's result unless it is obsolete, and return whether it was stored. Raises only StateError, if
-        a later term cannot be stored.
+        """Store the engine's result in the ownership record, and return whether it was stored.
+
+        It is not stored if the record has moved on to another domain or term. Raises StateError only if a later term
+        cannot be stored; any other failure to write is logged.
         """
         current = False
 

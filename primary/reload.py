@@ -40,7 +40,7 @@ class Configuration:
 
 
 class Reconfigurable(Protocol):
-    """An engine. Both methods are called from other threads, one at a time, and do not block."""
+    """An engine that accepts reloaded options. Other threads call its methods, one at a time. They do not block."""
 
     def check_options(self, options: PrimaryOptions) -> None:
         """Raise CheckpointdError if these options would end the session."""
@@ -55,7 +55,7 @@ def with_reloadable(running: PrimaryOptions, wanted: PrimaryOptions) -> PrimaryO
 
 
 def check_heartbeat(heartbeat_ns: int, secondary_timeout_ns: int) -> None:
-    """Raise UsageError if the secondary could time out between heartbeats. A timeout of 0 is unknown."""
+    """Raise UsageError if the secondary could time out between heartbeats, or its timeout is unknown (0)."""
     if HEARTBEATS_MISSED * heartbeat_ns > secondary_timeout_ns:
         timeout = format_duration(secondary_timeout_ns) if secondary_timeout_ns else "unknown until it has connected"
         raise UsageError(
@@ -65,10 +65,10 @@ def check_heartbeat(heartbeat_ns: int, secondary_timeout_ns: int) -> None:
 
 
 class Reloader:
-    """Keeps the options of one process, across its engines. Thread-safe."""
+    """Keeps the options of a primary's process across its engines, and applies reloads to them. Thread-safe."""
 
     def __init__(self, load: _Load, overrides: Mapping[str, str], first: PrimaryOptions | None = None) -> None:
-        """`first`: the options until a reload; by default from `load`. Raises UsageError."""
+        """Read the initial options with `load` and `overrides`, unless they are given as `first`. Raises UsageError."""
         self._load = load
         self._lock = threading.Lock()
         self._engine: Reconfigurable | None = None
@@ -77,9 +77,11 @@ class Reloader:
         self.current = _configuration(first or load(overrides), OptionsStatus(overrides=overrides))
 
     def set_guest(self, records: OwnershipStore, uuid: str, colo_obstacle: str | None) -> None:
-        """Choose the mode, once the guest is found and locked. Without --mode, it keeps the one that it had on its
-        other host. Raises StateError, and UnsupportedGuestError unless the guest was protected before: this start may
-        be a recovery, and nothing has compared a changed configuration file with the guest.
+        """Choose Remus or COLO mode for the guest, once it is found and locked. Raises StateError.
+
+        Without --mode, the guest keeps the mode that it had on its other host. If `colo_obstacle` prevents --mode colo,
+        this raises UnsupportedGuestError. A guest that was protected before gets Remus mode instead: this start may be
+        a recovery, and nothing has compared a changed configuration file with the guest.
         """
         with self._lock:
             self._colo_obstacle, record = colo_obstacle, records.load(uuid)
@@ -95,7 +97,7 @@ class Reloader:
 
     @contextmanager
     def serving(self, engine: Reconfigurable) -> Iterator[None]:
-        """Pass reloads on to this engine, also one that has happened while it was built."""
+        """Pass reloads on to `engine` within the block, starting with any that has happened while it was built."""
         with self._lock:
             engine.reconfigure(self.current)
             self._engine = engine
@@ -137,7 +139,7 @@ class Reloader:
             return self.current.status
 
     def on_hangup(self) -> None:
-        """Reload for SIGHUP. The log and the status have the result."""
+        """Reload the options after SIGHUP. A failure is not raised, but reported in the log and the status."""
         log.info("Received SIGHUP, reloading the options.")
         with suppress(CheckpointdError):
             self.reload()
@@ -176,7 +178,7 @@ class Reloader:
         return inherited
 
     def _end_inheritance(self, wanted: PrimaryOptions) -> None:
-        """Let --mode replace the mode of the other host for good. Raises StateError."""
+        """Clear the COLO mode that the record has from the other host, once --mode is given. Raises StateError."""
         if self._inherited and wanted.mode is not None:
             records, uuid = self._inherited
             records.update(uuid, lambda old: replace(old, colo=False))

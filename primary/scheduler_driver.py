@@ -22,7 +22,10 @@ CLOSE_TIMEOUT: Final = 0.2  # s after which close() abandons a thread that hangs
 
 
 class SchedulerDriver:
-    """Follows the scheduler's policy, and watches only the triggers that it needs. Epoch loop thread only."""
+    """Reports to the scheduler when output waits or the write log fills, and the CPU time that checkpoints cost.
+
+    With a fixed interval, it watches only the write log. Only the epoch loop's thread may use it.
+    """
 
     def __init__(
         self,
@@ -33,8 +36,10 @@ class SchedulerDriver:
         events: EventQueue[Any],
         clock: Clock,
     ) -> None:
-        """`machine` is only read. `report` passes a measurement and the time to it at once. `events` polls the
-        triggers, and receives CheckpointRequested. Its wait() raises OSError if a trigger fails.
+        """`machine` is only read. `report` passes a measurement and the current time to that state machine at once.
+
+        `events` polls the descriptors that trigger checkpoints, and receives CheckpointRequested. Its wait() raises
+        OSError if such a descriptor fails.
         """
         self._scheduler = machine.scheduler
         self._report = report
@@ -62,7 +67,7 @@ class SchedulerDriver:
             self._events.watch(fd, partial(self._on_trigger, fd))
 
     def close(self) -> None:
-        """Undo start(). Idempotent."""
+        """Stop watching the triggers of checkpoints, and stop the exchange with the other primaries. Idempotent."""
         for fd in self._triggers:
             self._events.unwatch(fd)
         if self._poller is not None:
@@ -82,7 +87,7 @@ class SchedulerDriver:
             self._events.put(e.CheckpointRequested(trigger))
 
     def read_output(self) -> bool:
-        """Report the newest waiting packet. Return True if it or the guest's work has postponed a due checkpoint."""
+        """Report the newest buffered packet to the scheduler. Return True if that has postponed a due checkpoint."""
         if self._overhead is None or (quiet_ns := self._domain.output.quiet_ns()) is None:
             return False
         now, planned = self._clock(), self._scheduler.next_start
@@ -94,18 +99,21 @@ class SchedulerDriver:
         return self._domain.has_runnable_vcpu() or (disks is not None and disks.stall() is not None)
 
     def before_pause(self) -> None:
-        """Report the CPU times since the last pause."""
+        """Report the CPU time that the engine and each vCPU have used since the last pause."""
         if self._overhead is not None:
             used_ns = [new - old for new, old in zip(self._domain.vcpu_times_ns(), self._vcpus_ns, strict=False)]
             self._report(e.CpuTimeUsed(time.process_time_ns() - self._engine_cpu_ns, used_ns), self._clock())
 
     def after_pause(self) -> None:
-        """Omit the CPU times of the suspend and the capture, because the scheduler counts the pause itself."""
+        """Restart the measurement of CPU times, so that it omits the pause, which the scheduler counts separately."""
         if self._overhead is not None:
             self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
 
     def maintain(self) -> None:
-        """Do the periodic work. Call this about every 50 ms."""
+        """Apply a change of the scheduler's policy, and report the other guests' overhead and any unsignalled packet.
+
+        Call this about every 50 ms.
+        """
         if (self._scheduler.share is None) != (self._overhead is None):
             self.close()
             self.start()

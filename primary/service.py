@@ -135,8 +135,9 @@ class PrimaryService:
         replicated: bool,
         unprotected: Problem | None = None,
     ) -> None:
-        """`stored`: the content of `record`, once it names this domain and its secondary. `replicated`,
-        `unprotected`: see PrimaryMachine.
+        """Create all parts of the engine. `stored`: the content of `record`, once it names this domain and secondary.
+
+        `replicated`: an earlier engine may have left a replica. `unprotected`: why the guest is known to have none.
         """
         self._clock = clock
         self._options = options = configuration.options
@@ -285,7 +286,7 @@ class PrimaryService:
         self._events.put(e.StopRequested())
 
     def abort(self, cause: Problem) -> None:
-        """Stop like stop(), but with an alarm and an error."""
+        """Stop protection because of `cause`, with an alarm and an error exit code. The replica ends as in stop()."""
         self._events.put(e.Unprotectable(cause))
 
     def detach(self) -> None:
@@ -296,16 +297,16 @@ class PrimaryService:
         self._events.put(e.DetachRequested())
 
     def resize(self) -> None:
-        """Stop like stop(), so that the guest's disks can be grown before protection restarts."""
+        """Stop protection cleanly, so that the guest's disks can be grown before protection restarts."""
         self._events.put(e.StopRequested(resize=True))
 
     def check_options(self, options: PrimaryOptions) -> None:
-        """See Reconfigurable."""
+        """Raise UsageError if these options lengthen --heartbeat so much that the secondary could time out."""
         if options.heartbeat > self._accepted.heartbeat:
             check_heartbeat(options.heartbeat, ack.peer_timeout_ns if (ack := self._peer.hello_ack) else 0)
 
     def reconfigure(self, configuration: Configuration) -> None:
-        """See Reconfigurable."""
+        """Queue reloaded options, which the epoch loop applies between two events."""
         self._accepted = new = with_reloadable(self._accepted, configuration.options)
         self._events.put(replace(configuration, options=new))
 
@@ -322,7 +323,7 @@ class PrimaryService:
         self._events.put(e.SwitchoverRequested(urgent))
 
     def set_learner(self, host: Host | None) -> None:
-        """See EngineLearner.set()."""
+        """End any copy of the guest's disks to a learner, and begin one to `host` unless that is None."""
         self._learner.set(host)
 
     @property
@@ -412,8 +413,10 @@ class PrimaryService:
         return options.suspend_timeout / 1e9 + extra
 
     def _next_event(self) -> _Input:
-        """Wait for an event, or return None for a tick. A tick expires timeouts, so it must not overtake an ack: under
-        load it joins the queue, and joins it again if the events ahead of it have taken long.
+        """Wait for the next event, and return it. Returns None if a tick is due. Meanwhile this drives the sender.
+
+        A tick expires timeouts, so it must not overtake an ack. Under load it therefore joins the event queue, and
+        joins it again if the events ahead of it have taken long.
         """
         idle_until = min(self._clock() + self._options.heartbeat, self._ticked_ns + TICK_NS)
         while True:
@@ -443,7 +446,7 @@ class PrimaryService:
         return latest_ns
 
     def _count_backlog(self) -> int:
-        """Count the backlog if that is due, and return the next time. This only moves the state machine's deadline."""
+        """Report the backlog or a burst sample to the state machine if one is due. Return when the next one is due."""
         flow, now = self._machine.flow, self._clock()
         if now >= flow.sample_at:
             self._run_machine(e.BurstSampled(self._memory.count_new()), now)
@@ -495,7 +498,10 @@ class PrimaryService:
         self._end_iteration()
 
     def _end_iteration(self) -> None:
-        """Check the guest, and advance COLO. Periodic work is expensive, so it runs only when due or after a change."""
+        """End an iteration of the loop: check the guest, advance COLO, and run the periodic work.
+
+        That work is expensive, so it runs only when it is due, or after a change.
+        """
         if self._exit_status is None:
             self._check_guest()
         if self._exit_status is None:
@@ -540,7 +546,7 @@ class PrimaryService:
         self._has_changed = True
 
     def handle(self, event: e.PrimaryEvent) -> None:
-        """See EpochLoop."""
+        """Pass an event to the state machine, execute its instructions, and handle their immediate results likewise."""
         before, was_lost = self._machine.state, self._machine.peer_lost
         result: e.PrimaryEvent | None = event
         while result is not None:
@@ -699,7 +705,7 @@ class PrimaryService:
         return self._peer.to_event(received)
 
     def record_colo_event(self, event: ColoEvent) -> None:
-        """See EpochLoop."""
+        """Publish the status, and add a change of the COLO state to the history."""
         self._reporter.publish(self._exit_status)
         guest = "primary", self._domain.info.name, self._domain.info.uuid
         self._observer.on_colo_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
@@ -713,7 +719,7 @@ class PrimaryService:
         self._stats.unplugged()
 
     def _unless_ended(self, action: Callable[[], None]) -> None:
-        """Act on the guest or its output. Errors are ignored if the guest has ended, because its host may be gone."""
+        """Call `action` on the guest or its output. Ignore its error if the guest has ended: its host may be gone."""
         try:
             action()
         except CheckpointdError as error:
@@ -806,7 +812,10 @@ class PrimaryService:
             self._colo.on_output_read(self._stats.output_waited())
 
     def _narrow_change_logs(self) -> None:
-        """After the end of protection, wait until the secondary has flushed the last epochs, and record that."""
+        """After the end of protection, clear the regions that the secondary has flushed from the change logs.
+
+        This first waits for up to FLUSH_TIMEOUT until the secondary has flushed the last epochs.
+        """
         if (disks := self._disk_capture) is None:
             return
         self._scheduling.close()

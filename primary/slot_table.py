@@ -24,10 +24,13 @@ _FLOCK: Final = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, l
 
 
 class SlotTable(Closing):
-    """One primary's access to such a file."""
+    """One primary's slot in a file that the host's primaries share. It writes its entry, and reads the others."""
 
     def __init__(self, path: Path, layout: struct.Struct, expiry_ns: int, option: str) -> None:
-        """`layout`: of a slot; its first field is the time. `option`: the limit that is shared, for the log."""
+        """`layout` is the format of a slot, whose first field is the time. An entry expires after `expiry_ns`.
+
+        `option` names the limit that the primaries share through this file, for the log.
+        """
         self._path = path
         self._layout = layout
         self._expiry_ns = expiry_ns

@@ -54,8 +54,9 @@ class OutputDelay:
         self.seen(0, now)
 
     def seen(self, packets: int, now: int, released: int = 0) -> None:
-        """Record the current number of buffered packets. The total of `released` ones shows the progress that COLO
-        makes between checkpoints.
+        """Record a reading of the output buffer, which now has `packets` packets.
+
+        `released` is the total of released packets. It shows the progress that COLO makes between checkpoints.
         """
         self._held = packets > 0
         if not self._held:
@@ -86,7 +87,7 @@ class RecentLatency:
             self._readings.popleft()
 
     def read(self) -> tuple[int | None, LatencyLimit | None]:
-        """Return the mean, or None without packets, and the most frequent limit. Thread-safe."""
+        """Return the mean wait of recently released packets, or None, and its most frequent limit. Thread-safe."""
         if not (readings := tuple(self._readings)):
             return None, None
         first, last = readings[0][1], readings[-1][1]
@@ -145,11 +146,11 @@ class PrimaryStats:
         return self._delay.waiting(self._clock())
 
     def output_waited(self) -> int:
-        """Return a lower bound on that age, in ns. Valid only right after output()."""
+        """Return a lower bound on the age of the oldest buffered packet, in ns. Valid only right after output()."""
         return self._delay.waited(self._clock())
 
     def add_to(self, status: PrimaryStatus, *, suspends_itself: bool = False) -> PrimaryStatus:
-        """Return `status` with these statistics filled in. `suspends_itself`: see Domain."""
+        """Return `status` with these statistics filled in. `suspends_itself`: the guest takes part in its suspend."""
         acked_of, dropped_at, output = self._acked_of, self._dropped_at, self._output
         now, pauses = self._clock(), sorted(self._pauses)
         latency_ns, limit = self.latency.read()
@@ -244,11 +245,11 @@ class PrimaryStats:
         self._disks = replace(self._disks, out_of_sync_bytes=min(to_copy, self._disks.bytes))
 
     def wrote(self, nbytes: int) -> None:
-        """Record the disk bytes of a part."""
+        """Add the bytes of disk data in a staged part to the total that was sent."""
         self._disks_sent += nbytes
 
     def scrubbed(self, found: ScrubStatus) -> None:
-        """Record the result of Scrub.status()."""
+        """Record the counters of the disk scrub for the status and the metrics."""
         if found != self._disks.scrub:
             self._disks = replace(self._disks, scrub=found)
             self._metrics.scrubbed(found)

@@ -46,16 +46,16 @@ _AFTER_FAILED_SYNC = (PrimaryState.CONNECTING, PrimaryState.INVALIDATING)
 
 
 class EngineObserver(Protocol):
-    """Follows an engine. It is called on the epoch loop's thread."""
+    """Receives an engine's changes of state and its progress. It is called on the epoch loop's thread."""
 
     def on_state(self, change: StateChange) -> None:
-        """The engine's state has changed."""
+        """Receive a change of the engine's state."""
 
     def on_colo_event(self, change: StateChange) -> None:
-        """The mode in effect has changed, or the secondary VM was lost."""
+        """Receive a change between Remus and COLO, or the loss of the secondary VM or the recovery from it."""
 
     def on_progress(self, copied: int, total: int) -> None:
-        """A pre-copy iteration has ended. Both numbers are pages."""
+        """Receive the progress of a full sync after each pre-copy iteration: `copied` of `total` pages."""
 
 
 def not_ready(
@@ -69,7 +69,10 @@ def not_ready(
     since: float,
     now: float,
 ) -> Problem | None:
-    """Return problems.readiness() for a machine. `contact_age_ns`: since the secondary's last message. Pure."""
+    """Return why the guest is not protected, or why its output is blocked. None: there is no problem. Pure.
+
+    `contact_age_ns`: the time since the secondary's last message. For the other arguments see problems.readiness().
+    """
     return problems.readiness(
         machine.state,
         machine.shortfall or machine.reason,
@@ -87,7 +90,7 @@ def not_ready(
 
 
 class EngineReporter:
-    """Publishes the StatusSnapshot. It only reads the state machine and the engine's other parts."""
+    """Builds and publishes the engine's status, and reports changes of state. It only reads the engine's parts."""
 
     def __init__(
         self,
@@ -137,7 +140,7 @@ class EngineReporter:
     # ------------------------------------------------------------ from any thread
 
     def read(self) -> StatusSnapshot[PrimaryStatus]:
-        """Return the last snapshot with the last event's epochs, and current measurements."""
+        """Return the last published status, updated with the current epoch numbers and measurements. Thread-safe."""
         snapshot, epoch, acked, in_flight = self._published
         committed = self._stats.committed_up_to(acked)
         status = replace(
@@ -146,7 +149,7 @@ class EngineReporter:
         return replace(snapshot, status=status).read(self._clock(), self._metrics.alarms)
 
     def add_measurements(self, status: PrimaryStatus, age_ns: int) -> PrimaryStatus:
-        """See StatusSource."""
+        """Return `status`, which was published `age_ns` ago, with the current statistics, fitness and links added."""
         ack, colo, scheduler = self._peer.heartbeat_ack, status.colo, self._machine.scheduler
         return replace(
             self._stats.add_to(status, suspends_itself=self._domain.suspends_itself()),
@@ -180,7 +183,7 @@ class EngineReporter:
         )
 
     def unpublished_problem(self) -> Problem | None:
-        """See StatusSource."""
+        """Return why the guest is not protected or its output is blocked right now, without waiting for a snapshot."""
         return self._readiness(self.snapshot.status.since, self._colo.status())
 
     # ------------------------------------------------------------ from the epoch loop
@@ -191,7 +194,7 @@ class EngineReporter:
         self._options, self._options_status = configuration.options, configuration.status
 
     def on_checkpoint(self, epoch: int, result: e.PrimaryEvent) -> None:
-        """Record the result of a Checkpoint."""
+        """Record whether a checkpoint has failed, and why, for the status."""
         self._capture_problem = (
             problems.capture_failed(epoch, result.error) if isinstance(result, e.StageFailed) else None
         )
@@ -203,8 +206,9 @@ class EngineReporter:
         self._metrics.storage_stalled(stall.seconds if stall else 0)
 
     def observe_epochs(self) -> None:
-        """Publish the epochs. Measure whether the secondary is slow, unless the guest saturates it. Call this after
-        each event.
+        """Publish the current epoch numbers, and measure whether the secondary's acks are late. Call after each event.
+
+        Late acks do not count while the guest is throttled, because its own load then causes them.
         """
         self._publish_epochs()
         machine = self._machine
@@ -217,7 +221,10 @@ class EngineReporter:
         self._published = self.snapshot, machine.epoch, machine.acked_epoch, machine.in_flight  # one assignment
 
     def publish(self, exit_status: ExitStatus | None) -> None:
-        """Replace the snapshot. Then report a change, so that `status` is never older than the log or the history."""
+        """Publish a new status snapshot, and then report any change of state to the log, the history and the agent.
+
+        In this order, `checkpointd status` is never older than the log or the history.
+        """
         before, machine = self.snapshot.status, self._machine
         if machine.state is PrimaryState.PROTECTED:
             self._last_failure = None

@@ -37,19 +37,19 @@ class Handover:
     """
 
     def __init__(self, primary: DaemonEntry, *, urgent: bool = False) -> None:
-        """Send requests.Switchover."""
+        """Ask the primary to start a switchover. `urgent`: this host is shutting down, so a slow standby will do."""
         self._primary = primary
         send_command(primary, requests.Switchover(urgent))
 
     def status(self) -> PrimaryStatus:
-        """Query the primary."""
+        """Query the primary, and return its status. Raises OwnershipError if the switchover has failed."""
         status = codec.decode(PrimaryStatus, send_command(self._primary, requests.Status()), lenient=True)
         if status.switching or (status.state == PrimaryState.STOPPED and not status.switchover_problem):
             return status
         raise OwnershipError(str(status.switchover_problem or problems.switchover_failed(_ENGINE_REPLACED)))
 
     def wait(self) -> None:
-        """Return once the primary has handed the guest over. The primary limits each step."""
+        """Poll the primary until it has handed the guest over. The primary's own timeouts limit the wait."""
         while self.status().state != PrimaryState.HANDED_OVER:
             time.sleep(POLL)
 

@@ -45,7 +45,10 @@ def exchange(table: SlotTable, uuid: str, request: SyncRequest, now: int) -> dic
 
 
 class SyncDriver:
-    """Epoch loop thread only. The loop renews the requests, so those of an engine that hangs expire."""
+    """Keeps a guest's sync in the sync queues of both hosts, and applies the granted rate to it.
+
+    Only the epoch loop's thread may use it. The loop renews the requests, so those of an engine that hangs expire.
+    """
 
     def __init__(
         self,
@@ -77,8 +80,10 @@ class SyncDriver:
         self._grant = grant, self._clock()
 
     def update(self, rate: int | None, *, capturing: bool = False) -> None:
-        """Call this periodically, after each change, and with `capturing` before each part that is no checkpoint.
-        `rate`: this host's --sync-rate, in bytes/s.
+        """Enter, renew or leave the sync queues as the sync requires, and set its rate limit.
+
+        Call this periodically, after each change, and with `capturing` before each part that is no checkpoint. `rate`:
+        this host's --sync-rate, in bytes/s.
         """
         sync, now = self._sync, self._clock()
         if self._machine.state is PrimaryState.PROTECTED:
@@ -96,13 +101,13 @@ class SyncDriver:
             self._due_ns, self._ahead = None, (0, 0)
 
     def close(self) -> None:
-        """Release the slot. Its entry expires."""
+        """Release the slot in this host's sync queue. The entry stays in the file until it expires."""
         self._call.wait(CLOSE_WAIT)
         if not self._call.running:
             self._table.close()
 
     def _negotiate(self, request: SyncRequest, rate: int | None, now: int) -> int | None:
-        """Repeat the request if that is due, and return the rate for FullSync.allow()."""
+        """Repeat the request to both queues if that is due. Return the granted bytes/s; 0: wait; None: unlimited."""
         if self._due_ns is None:
             self._due_ns, self._grant = now, (None, now)
         (remote, granted_ns), (neighbours, read_ns) = self._grant, self._neighbours
@@ -124,5 +129,5 @@ class SyncDriver:
             self._send(remote)
 
     def _exchange(self, request: SyncRequest, now: int) -> None:
-        """Runs on another thread, so that the epoch loop does no I/O for the queue."""
+        """Publish `request` in this host's queue, and read the other entries. Runs outside the epoch loop."""
         self._neighbours = exchange(self._table, self._uuid, request, self._clock.to_monotonic(now)), now

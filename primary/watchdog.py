@@ -31,8 +31,10 @@ class Watchdog:
         poll_interval: float = POLL_INTERVAL,
         write_report: Callable[[], None] = lambda: None,
     ) -> None:
-        """`limit` is called at each poll, because it depends on the engine's activity. `write_report` runs on a
-        separate thread for at most EXIT_GRACE, so that a hanging disk cannot keep the guest suspended.
+        """`limit` returns the allowed seconds without progress. It is called at each poll, because that time varies.
+
+        `write_report` writes the crash report. It runs on a separate thread for at most EXIT_GRACE, so that a hanging
+        disk cannot keep the guest suspended.
         """
         self._limit = limit
         self._progress = progress

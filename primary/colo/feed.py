@@ -28,12 +28,17 @@ log = logging.getLogger(__name__)
 
 
 class FeedThread:
-    """Serves one attempt at COLO, within one session. The methods are for the epoch loop."""
+    """Sends the packet feed to the secondary, and releases the output that it acknowledges, on its own thread.
+
+    It serves one attempt at COLO, within one session. The epoch loop calls the methods.
+    """
 
     def __init__(
         self, records: socket.socket, connect: Callable[[], FeedLink], release: Callable[[int, int], None], clock: Clock
     ) -> None:
-        """`records`: from OutputBuffer.open_feed(); close() closes it. `connect` is called on the thread. `release`:
+        """Start the thread. `records` is the socket from OutputBuffer.open_feed(), which close() closes.
+
+        `connect` opens the link to the secondary, and is called on the thread. `release`:
         OutputBuffer.release_frames().
         """
         self.oldest: WaitingFrame | None = None  # see WaitingFrames; it may predate the last call of checkpoint()
@@ -123,7 +128,7 @@ class FeedThread:
                 failpoints.point("primary.after-early-release")
 
     def _read_records(self, link: FeedLink, now: int) -> bool:
-        """Queue up to one batch of records. Return False at the end of the stream."""
+        """Read up to one batch of records from the output buffer, and queue them on `link`. False: end of stream."""
         for _ in range(BATCH.records):
             try:
                 size = self._records.recv_into(self._buffer)

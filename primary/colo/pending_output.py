@@ -9,7 +9,7 @@ from checkpointd.wire.frames import FrameError, OutputAck
 
 
 class Releases(NamedTuple):
-    """Totals of released frames."""
+    """Running totals of the guest's output frames that were released, by an output ack or by a checkpoint."""
 
     by_comparison: int = 0
     by_checkpoint: int = 0
@@ -32,7 +32,7 @@ class _OutputEpoch:
 
 
 class WaitingFrames:
-    """Checks each output ack, and measures how long frames wait."""
+    """Tracks the guest's buffered output frames, to check each output ack and to measure how long frames wait."""
 
     def __init__(self) -> None:
         self._epochs: dict[int, _OutputEpoch] = {}  # by the output buffer's number
@@ -42,7 +42,7 @@ class WaitingFrames:
         self.releases = Releases()  # any thread may read it
 
     def buffered(self, output_epoch: int, number: int, now: int) -> None:
-        """Record a frame. A gap in the numbers stands for frames whose records were lost."""
+        """Record that frame `number` of an output epoch is buffered. A gap in the numbers means lost feed records."""
         if output_epoch <= self._released:  # the ack has overtaken the record
             return
         epoch = self._epochs.get(output_epoch) or self._epochs.setdefault(output_epoch, _OutputEpoch())
@@ -89,7 +89,7 @@ class WaitingFrames:
 
     @property
     def oldest(self) -> WaitingFrame | None:
-        """The oldest frame that no checkpoint covers."""
+        """The oldest buffered frame that no checkpoint covers yet, or None."""
         for number, epoch in self._epochs.items():
             if number > self._closed and epoch.frames:
                 return WaitingFrame(number, epoch.frames[0][1])

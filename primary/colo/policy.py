@@ -76,7 +76,7 @@ class ColoPhase(Enum):
 
 @dataclass(slots=True)
 class _Window:
-    """The measurements since `start`."""
+    """The counts of checkpoints, divergences and released frames since `start`, by which COLO is compared to Remus."""
 
     start: int
     checkpoints: int = 0
@@ -91,10 +91,13 @@ class _Window:
 
 
 class ColoPolicy:
-    """After each call, the driver applies `attempt` and `active`. Call tick() a few times a second."""
+    """Decides when COLO is attempted, and when the guest falls back to Remus. Call tick() a few times a second.
+
+    After each call, the driver applies `attempt` and `active`.
+    """
 
     def __init__(self, interval_ns: int, max_output_delay_ns: int = 0) -> None:
-        """`max_output_delay_ns`: --max-output-delay; 0: unlimited."""
+        """`interval_ns`: --interval, or else 100 ms. `max_output_delay_ns`: --max-output-delay; 0: unlimited."""
         self.reconfigure(interval_ns, max_output_delay_ns, 0)
         self._phase = ColoPhase.STOPPED
         self.reason: Problem | None = problems.NOT_PROTECTED  # why Remus is in effect
@@ -123,7 +126,7 @@ class ColoPolicy:
         self.fallbacks = 0
 
     def reconfigure(self, interval_ns: int, max_output_delay_ns: int, now: int) -> None:
-        """Replace the constructor's arguments, and restart the measurements."""
+        """Set the interval and --max-output-delay, for example after a reload, and restart the measurements."""
         self._interval_ns = interval_ns
         self._max_grace_ns = GRACE_INTERVALS * interval_ns
         if max_output_delay_ns:  # at that limit protection ends, so half of it is left for the checkpoint
@@ -135,16 +138,16 @@ class ColoPolicy:
 
     @property
     def attempt(self) -> int:
-        """The value for ColoRequest. 0: there should be no secondary VM, and no packet feed."""
+        """The number of the current attempt at COLO, for ColoRequest. 0: no secondary VM or packet feed should run."""
         return self._attempts if self._phase in (ColoPhase.STARTING, ColoPhase.ACTIVE) else 0
 
     @property
     def active(self) -> bool:
-        """Whether checkpoints are taken only on a trigger, or at --max-interval."""
+        """Whether COLO is in effect, so that checkpoints are taken only on a trigger, or at --max-interval."""
         return self._phase is ColoPhase.ACTIVE
 
     def late_at(self, since: int) -> int:
-        """Return when a frame that has waited since that time needs a checkpoint."""
+        """Return the time at which an output frame that was buffered at `since` is late, and needs a checkpoint."""
         return max(since + self._interval_ns, self._staged_ns + min(self._grace_ns, self._max_grace_ns))
 
     @property
@@ -154,11 +157,11 @@ class ColoPolicy:
 
     @property
     def vm_lost(self) -> bool:
-        """Whether a failover needs an operator, because the copy to promote has ended."""
+        """Whether the secondary VM has ended while it was the copy to promote, and no later epoch is acked yet."""
         return self._lost is not None
 
     def status(self, now: int) -> ColoStatus:
-        """Any thread may call this."""
+        """Return the mode in effect, its reason, and COLO's counters for the status. Any thread may call this."""
         lost = self._lost
         return ColoStatus(
             mode="colo" if self.active else "remus",
@@ -177,7 +180,11 @@ class ColoPolicy:
     # ------------------------------------------------------------ events
 
     def tick(self, obstacle: Problem | None, now: int, share: float | None = None) -> None:
-        """`obstacle`: what prevents COLO at present. It causes no backoff. `share`: see Scheduler.share."""
+        """Start an attempt at COLO if one is due, or end the attempt if COLO is prevented or does worse than Remus.
+
+        `obstacle`: what prevents COLO at present. It causes no backoff. `share`: the guest's part of --max-overhead;
+        None: the interval is fixed.
+        """
         if self._phase is ColoPhase.BACKOFF and now < self._retry_ns:
             return
         if obstacle is not None:
@@ -236,7 +243,7 @@ class ColoPolicy:
             self._lost = None
 
     def released(self, releases: Releases) -> None:
-        """Record the frames that have left since the last call."""
+        """Record the output frames that were released since the last call, and how long they have waited."""
         self._by_comparison += releases.by_comparison
         self._by_checkpoint += releases.by_checkpoint
         self._rate.frames += releases.by_comparison + releases.by_checkpoint
@@ -256,7 +263,7 @@ class ColoPolicy:
         self._enter(ColoPhase.BACKOFF, problem, now)
 
     def disable(self, now: int) -> None:
-        """Call this instead of tick() with --mode remus. It also resets the backoff."""
+        """Stop COLO, and reset the backoff. Call this instead of tick() with --mode remus."""
         self._backoff_ns = FIRST_BACKOFF_NS
         self._enter(ColoPhase.STOPPED, problems.DISABLED, now)
 

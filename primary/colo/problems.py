@@ -1,4 +1,4 @@
-"""Why a guest with --mode colo runs in Remus mode, and the window after the loss of a secondary VM."""
+"""The problems that COLO reports: why a guest with --mode colo runs in Remus mode, or has lost its secondary VM."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class DiskCapture:
         run: Callable[[Callable[[], None]], None],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`run`: see ChangeTracking."""
+        """`run` executes calls in order on the disk thread, because they wait for storage."""
         self._inheritance = InheritanceSender(disks.trackers, run)
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
@@ -91,12 +91,12 @@ class DiskCapture:
 
     @property
     def to_copy(self) -> int:
-        """Bytes that the resync has left. Not 0 until every announced region is in a part."""
+        """The bytes that the disk resync has left. Not 0 until every region announced to the secondary is in a part."""
         return self._resync.left or self._unsent.nbytes
 
     @property
     def finds_holes(self) -> bool:
-        """See DiskResync.finds_holes."""
+        """Whether the resync is still searching for holes, so that its size is not known yet."""
         return self._resync.finds_holes
 
     @property
@@ -106,7 +106,7 @@ class DiskCapture:
 
     @property
     def written(self) -> int:
-        """Grows with the guest's writes."""
+        """A counter that grows with the guest's disk writes, and so shows whether they make progress."""
         return self._write_log.head
 
     @property
@@ -114,7 +114,7 @@ class DiskCapture:
         return self._write_log.used > self._write_log.ring_bytes // 2
 
     def set_backpressure(self, *, enabled: bool, suspending: bool) -> None:
-        """See WriteLog.renew_backpressure()."""
+        """Set whether the guest's writes wait for space in a full write log. See WriteLog.renew_backpressure()."""
         if enabled:
             self._write_log.renew_backpressure(suspending=suspending)
         else:
@@ -145,7 +145,7 @@ class DiskCapture:
         self._resume(peer.resume if peer else None)
 
     def _resume(self, point: ResumePoint | None) -> None:
-        """Continue at the secondary's resume point, if this write log has issued it. Otherwise start at `_since`.
+        """Set where the resync starts: at the secondary's resume point if this write log has issued it, else `_since`.
 
         Each session gets a new number, so a write log that was restored or cloned does not recognize later points.
         """
@@ -170,7 +170,7 @@ class DiskCapture:
         self._changed = True  # remember the epoch after the resync even if nothing differs
 
     def pause_at(self, left: int, max_copy: int = 0) -> None:
-        """See DiskResync.pause_at()."""
+        """Pause the resync when `left` bytes remain, and its copy after a further `max_copy` bytes. 0: no limit."""
         self._resync.pause_at(left, max_copy)
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
@@ -220,7 +220,10 @@ class DiskCapture:
         return sum(frame.payload.nbytes for frame in frames)
 
     def _account(self, pieces: Sequence[memoryview], skipped: Iterable[RegionSet]) -> None:
-        """Update `_unsent` for a part with these writes, as the secondary does when it receives the part."""
+        """Remove the regions that a part completes from `_unsent`, as the secondary does when it receives the part.
+
+        `pieces` are the part's writes, and `skipped` the regions that it lists as holes or unchanged.
+        """
         self._unsent.add(self._announcement)
         self._announcement = []
         for regions in skipped:
@@ -231,7 +234,7 @@ class DiskCapture:
                 self._unsent.written(*extent)
 
     def _repeat_copy(self) -> None:
-        """Request the regions that a cancelled copy has left out."""
+        """Request another copy of the announced regions that are in no part, because their copy was cancelled."""
         with suppress(HypervisorError):  # the guest has ended, or the next part repeats the request
             for regions in self._unsent.sets():
                 self._disks.copy(regions)
@@ -241,7 +244,7 @@ class DiskCapture:
         return self._parts[arena].frames
 
     def release(self, arena: int) -> None:
-        """Free the records of the acked part in `arena`."""
+        """Free the write log's records of the acked part in `arena`."""
         part, self._parts[arena] = self._parts[arena], _NO_PART
         self._write_log.reclaim(part.mark)
         # Inconsistent volumes are synced before this ack. If the secondary stopped before its next HEARTBEAT_ACK, the
@@ -290,8 +293,10 @@ class DiskCapture:
             self._is_closed = True
 
     def scrub(self, now: float, *, output_waiting: bool) -> scrub.Findings:
-        """Advance the scrub; `now` is in seconds. Unless a region has diverged, the unreadable ones are marked for the
-        next resync, and no epoch is valid before that.
+        """Advance the scrub, and return the mismatches that it has confirmed. `now` is in seconds.
+
+        Unless a region has diverged, the regions that the secondary cannot read are marked for the next resync. That
+        resync must precede the next epoch.
         """
         if self._durable is None:
             return scrub.Findings([], [])
@@ -303,7 +308,7 @@ class DiskCapture:
 
     @property
     def scrubbed(self) -> ScrubStatus:
-        """See Scrub.status()."""
+        """The scrub's counters for `checkpointd status`, in regions."""
         return self._scrub.status()
 
 
@@ -313,7 +318,7 @@ def _resync_frames(
     unchanged: Sequence[tuple[int, int, bytes]],
     key: DigestKey,
 ) -> list[Frame]:
-    """Return the frames for the results of DiskResync.start() and take_skipped()."""
+    """Return the frames that list a resync's regions: those `announced`, the common `holes`, and the `unchanged`."""
     payloads = [(Kind.RESYNC, each.pack()) for each in announced] + [(Kind.HOLES, each.pack()) for each in holes]
     if unchanged:
         payloads.append((Kind.UNCHANGED, b"".join(UNCHANGED_ENTRY.pack(*each) for each in unchanged)))

@@ -38,7 +38,7 @@ class RegionChecksums(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LocalChecksums:
-    """The disk thread's result, which the epoch loop passes to RegionComparer.on_local()."""
+    """The result of the disk thread's read for one comparison. The epoch loop passes it to on_local()."""
 
     number: int
     found: list[RegionChecksums] | RegionSet  # for the callback of compare() or find_holes()
@@ -75,7 +75,7 @@ class RegionComparer:
         self._request(RegionsRequest(0, disk, first, count), callback)
 
     def find_holes(self, disk: int, first: int, callback: Callable[[RegionSet], None]) -> None:
-        """Call `callback` with those of WINDOW regions of a disk that are holes on both hosts."""
+        """Find which of WINDOW regions from `first` are holes on both hosts, and pass them to `callback`."""
         self._request(HolesRequest(0, disk, first), callback)
 
     def _request(self, request: RegionsRequest | HolesRequest, callback: Callable[[Any], None]) -> None:

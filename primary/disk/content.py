@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 
 
 class ContentResponder:
-    """Reads one request at a time. The secondary repeats a request until it is answered."""
+    """Answers each ContentRequest of the secondary with checksums of this host's volumes, one at a time.
+
+    A request that arrives during a read is dropped. The secondary repeats it until it is answered.
+    """
 
     def __init__(
         self,
@@ -35,7 +38,7 @@ class ContentResponder:
         jobs: JobQueue[LocalChecksums],
         control: ControlLink,
     ) -> None:
-        """`volumes`: by disk. They are read, and the reply is sent, on the thread of `jobs`."""
+        """`volumes` are the guest's, by disk. They are read, and the reply is sent, on the thread of `jobs`."""
         self._records = records
         self._domain = domain
         self._volumes = volumes

@@ -38,17 +38,20 @@ _Result = TypeVar("_Result")
 
 
 class InheritanceSender:
-    """Creates the BITMAPS payloads of one guest. Only the epoch loop's thread may call the methods."""
+    """Creates the BITMAPS frames, which pass the change logs' bitmaps for other hosts on to the secondary.
+
+    Only the epoch loop's thread may call the methods.
+    """
 
     def __init__(self, trackers: Mapping[int, Tracker], run: Callable[[Callable[[], None]], None]) -> None:
-        """For the arguments see ChangeTracking."""
+        """`trackers`: by disk number. `run` executes calls in order on another thread, as they wait for storage."""
         self._trackers = trackers
         self._run = run
         self._read_ns = 0  # CPU time of the last read
         self.restart("")
 
     def restart(self, session: str) -> None:
-        """Start again at step 1, because a session begins or parts were discarded. "": send nothing."""
+        """Start the transfer of the bitmaps again, because `session` begins or parts were discarded. "": send none."""
         self._peer = peer_bitmaps.peer_of(session) if self._trackers else ""
         self._due_ns = 0  # of the next poll
         self._marked: _Points = frozenset()  # as of the last marker
@@ -58,7 +61,7 @@ class InheritanceSender:
         self._sent = self._seen
 
     def take(self, now_ns: int) -> list[bytes]:
-        """Return the payloads for a part whose writes were just taken. No resync may be in progress."""
+        """Return the BITMAPS payloads to add to a part whose writes were just taken. No resync may be in progress."""
         payloads = self._take_bitmaps(now_ns)
         # Only a point that the previous part has seen is known to precede this part's checkpoint. New bitmaps may have
         # an older one.

@@ -30,7 +30,10 @@ LARGE_ROUND: Final = 1024
 
 
 class LearnerSource(Protocol):
-    """A guest on its owner. The methods block on the storage, and raise CheckpointdError, OSError and ValueError."""
+    """The disks of a running or stopped guest on its owner, from which a learner's copy is read.
+
+    The methods block on the storage, and raise CheckpointdError, OSError and ValueError.
+    """
 
     info: DomainInfo
     record: Ownership  # in the term that the learner serves
@@ -43,21 +46,21 @@ class LearnerSource(Protocol):
         """Return a path that opens the volume of a disk, and its sync points."""
 
     def content(self, extents: Extents) -> Mapping[str, ContentReport]:
-        """See start_gate.read_content()."""
+        """Return checksums of the volumes at `extents`, for a ContentRequest. See start_gate.read_content()."""
 
     def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
-        """See WriteLog.collect()."""
+        """Add the blocks of a disk that the guest has written to `blocks`. With `clear`, clear their marks."""
 
 
 class RunningSource:
-    """The LearnerSource of an engine."""
+    """The disks of a running guest as the source of a learner's copy. The write log shows the written blocks."""
 
     is_running = True
 
     def __init__(
         self, records: OwnershipStore, record: Ownership, info: DomainInfo, disks: Disks, volumes: Mapping[str, Path]
     ) -> None:
-        """`volumes`: OpenVolume.source, by disk."""
+        """`volumes` has, for each disk, a path that opens its volume (OpenVolume.source)."""
         self.info, self.record = info, record
         self._records, self._disks, self._volumes = records, disks, volumes
         self._names = [*info.disks]
@@ -86,13 +89,13 @@ class RunningSource:
             self._disks.write_log.collect(disk, blocks, clear=clear)
 
     def close(self) -> None:
-        """Keep a delayed sender from the write log, which is about to be unmapped or used by another sender."""
+        """Make collect() fail from now on, as the write log is about to be unmapped or used by another sender."""
         with self._collecting:
             self._is_closed = True
 
 
 class StoppedSource:
-    """The LearnerSource of a guest that cannot boot in the term of `record`."""
+    """The disks of a stopped guest as the source of a learner's copy. It cannot boot in the term of `record`."""
 
     is_running = False
 
@@ -127,7 +130,7 @@ class StoppedSource:
         return start_gate.read_content(self._records, self.info.uuid, paths, {}, extents)
 
     def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
-        """Nothing is written."""
+        """Add no blocks, because a stopped guest writes nothing."""
 
 
 def _require_current(records: OwnershipStore, then: Ownership) -> None:
@@ -139,10 +142,13 @@ def _require_current(records: OwnershipStore, then: Ownership) -> None:
 
 
 class SourceDisk(Closing):
-    """One disk in one session with a learner. The methods raise as those of LearnerSource do."""
+    """Tracks which data of one disk a learner still needs in one session, and reads that data from the volume.
+
+    The methods raise CheckpointdError, OSError and ValueError.
+    """
 
     def __init__(self, source: LearnerSource, number: int, theirs: Baseline | None) -> None:
-        """`theirs`: the baseline that the learner has reported."""
+        """Open the volume of disk `number`. `theirs`: the baseline that the learner has reported for it, if any."""
         self.number = number
         self.size = [*source.info.disks.values()][number]  # bytes
         self.baseline = theirs  # the learner stores it before the next round
@@ -157,7 +163,7 @@ class SourceDisk(Closing):
         self._fd = _open_uncached(path)
 
     def start_first_round(self, point: SyncPoints) -> None:
-        """Create a sync point, and find the missing regions."""
+        """Create the session's first sync point, and set `missing` to the regions that may differ on the learner."""
         self.take_writes()
         self.sync.start(point, self.baseline)
         differing = self.sync.differing(self.baseline)
@@ -165,7 +171,7 @@ class SourceDisk(Closing):
             self.missing.add(regions)
 
     def skip_holes(self, remote: RegionSet) -> None:
-        """Accept the learner's holes. Those that are holes here too are not missing."""
+        """Record the regions that are holes on the learner, and remove those that are holes here too from `missing`."""
         data = sparse.data_regions(Path(f"/proc/self/fd/{self._fd}"), remote.first, len(remote.bitmap))
         self.remote_holes.add(remote)
         self.missing.remove(remote._replace(bitmap=without(remote.bitmap, data)))
@@ -177,7 +183,10 @@ class SourceDisk(Closing):
         return 1 in self._blocks.regions
 
     def start_round(self, point: SyncPoints) -> None:
-        """Create the next sync point, after take_writes(). That waits until those writes are on the volume."""
+        """Create the next sync point, and select the written blocks that this round sends. Call take_writes() first.
+
+        This waits until the writes that take_writes() has taken are on the volume.
+        """
         self.sync.start(point, self.baseline)
         # Writes since take_writes() may precede the point, or be in flight. So this round and the next one send them.
         self._source.collect(self.number, self._blocks, clear=False)
@@ -194,7 +203,10 @@ class SourceDisk(Closing):
         self.written = bytes(written)
 
     def advance_baseline(self, point: SyncPoints) -> Baseline:
-        """Return what the learner has to store, once it has all data of the rounds before `point`."""
+        """Return the learner's next baseline: `point`, with the missing and the written regions as dirty.
+
+        The learner stores it once it has all data of the earlier rounds.
+        """
         dirty = RegionBitmap(self.number)
         for some in (*self.missing.sets(), *split(self.number, self.written)):
             dirty.add(some)
@@ -203,7 +215,7 @@ class SourceDisk(Closing):
 
     @property
     def written_bytes(self) -> int:
-        """The size of written_extents(), rounded up."""
+        """The bytes of the written blocks that this round sends, rounded up."""
         return self._blocks.size_in(self.written)
 
     def written_extents(self) -> Iterator[tuple[int, int]]:
@@ -224,7 +236,11 @@ class SourceDisk(Closing):
 
 
 def _open_uncached(volume: Path) -> int:
-    """A guest's writes bypass the page cache of a block device. That of a file is only too small for the copy."""
+    """Open a volume for reading, with O_DIRECT where possible, and return the descriptor.
+
+    A block device requires that, because the guest's writes bypass its page cache. For a file it only keeps the copy
+    from filling the cache.
+    """
     flags = os.O_RDONLY | os.O_CLOEXEC
     if volume.is_block_device():
         return os.open(volume, flags | os.O_DIRECT)

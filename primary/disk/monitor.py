@@ -21,12 +21,12 @@ log = logging.getLogger(__name__)
 
 PROBE_INTERVAL: Final = 1.0  # s; each probe reads one block of each volume
 OBSERVE_INTERVAL_NS: Final = 250_000_000  # between two readings of the guest's own I/O
-# For which an error that the guest has received counts as evidence. It stays recorded if the storage works again.
+# How long an error that the guest has received counts as evidence. It stays recorded if the storage works again.
 ERROR_EVIDENCE_NS: Final = 15_000_000_000
 
 
 class StorageMonitor:
-    """Gathers the evidence about the volumes: from the guest's own I/O, and from a probe, as the guest may be idle."""
+    """Determines whether the guest's volumes work, from the guest's own I/O, and from a probe in case it is idle."""
 
     def __init__(self, disks: Disks, volumes: Mapping[str, OpenVolume], clock: Callable[[], int]) -> None:
         self._disks = disks
@@ -60,7 +60,7 @@ class StorageMonitor:
         return io_stall.is_waiting(self._guest_stall)
 
     def responds(self) -> bool:
-        """See Heartbeat.storage_responds. Thread-safe."""
+        """Return whether the volumes have passed the last probe, and no request has failed or waits. Thread-safe."""
         return self._guest_error is None and self._probe.evidence().ok and not io_stall.is_waiting(self._longest)
 
     @property
@@ -75,7 +75,7 @@ class StorageMonitor:
         return stall if stall and stall.hung else None
 
     def evidence(self) -> Evidence:
-        """See EvidenceSource."""
+        """Return the storage's fitness: the worst of a recent I/O error, a stalled request, and the last probe."""
         error = self._guest_error if self._clock() < self._error_ends_ns else None
         return Evidence.worst([Evidence.of(error), io_stall.evidence(self._longest), self._probe.evidence()])
 
@@ -110,7 +110,7 @@ class VolumePathMonitor:
         self._check()
 
     def tick(self) -> None:
-        """Start a check, unless one is pending."""
+        """Start a check that each path still names the guest's volume, unless one is pending."""
         if not self._pending:
             self._pending = True
             self._run(self._check)

@@ -48,7 +48,7 @@ class DiskResync:
     """
 
     def __init__(self, disks: Disks, comparer: RegionComparer, dirty: Callable[[int], bytes | None]) -> None:
-        """`dirty`: see ChangeTracking.dirty()."""
+        """`dirty` returns the bitmap of a disk's regions that may differ according to the change logs, or None."""
         self._disks = disks
         self._dirty = dirty
         self._write_log = disks.write_log
@@ -57,13 +57,13 @@ class DiskResync:
         self.reset()
 
     def reset(self, resumed: Sequence[Span] = ()) -> None:
-        """Cancel the resync for a new session. `resumed`: see ResumePoint.spans."""
+        """Cancel the resync for a new session. `resumed`: the progress of an interrupted resync, to continue from."""
         self._comparer.cancel()
         self._resumed = resumed
         self._unknown = [RegionBitmap(disk) for disk in range(self._write_log.disks)]
         self._differing = [RegionBitmap(disk) for disk in range(self._write_log.disks)]  # not yet passed to copy()
         self._comparing: set[RegionSet] = set()  # one for each request
-        self._unsettled = 0  # the number of regions in these three
+        self._unsettled = 0  # the number of regions in `_unknown`, `_differing` and `_comparing`
         self._windows: list[tuple[int, int]] = []  # disk and first region of the remaining searches for holes
         self._holes: list[RegionSet] = []
         self._unchanged: list[tuple[int, int, bytes]] = []
@@ -76,23 +76,24 @@ class DiskResync:
 
     @property
     def left(self) -> int:
-        """Bytes that are still to be compared or copied. While `finds_holes`, each step of that counts as one byte."""
+        """The bytes that the resync still has to compare or copy.
+
+        While it `finds_holes`, the size of the comparison is unknown, and each remaining search counts as one byte.
+        """
         compared = len(self._windows) + 1 if self.finds_holes else REGION_BYTES * self._unsettled
         return self._write_log.copy_left + compared
 
     def take_skipped(self) -> tuple[list[RegionSet], list[tuple[int, int, bytes]]]:
-        """Return what was found identical since the last call: the holes, and disk, region and digest of the others.
-        The next part must list them, so that the secondary can verify that the resync is complete.
-        """
+        """Return the regions found identical since the last call: the holes, and (disk, region, digest) of the rest."""
         skipped = self._holes, self._unchanged
         self._holes, self._unchanged, self._started = [], [], 0
         return skipped
 
     def start(self, since: int) -> list[RegionSet]:
-        """Resync what was written after the write log's epoch `since`, and the rest of the previous resync. With 0,
-        continue at the session's resume point, if any. Call WriteLog.start() first. Raises HypervisorError.
+        """Start the resync, and return the regions to compare or copy, apart from those of a copy that continues.
 
-        Returns the regions to compare or copy, apart from those of a copy that continues.
+        It covers what was written after the write log's epoch `since`, and the rest of the previous resync. If `since`
+        is 0, it continues at the session's resume point, if any. Call WriteLog.start() first. Raises HypervisorError.
         """
         self._disks.watch()
         self._forget_results()
@@ -117,7 +118,7 @@ class DiskResync:
         return selected + compared
 
     def _forget_results(self) -> None:
-        """Make all regions unknown again whose comparison has had no effect yet."""
+        """Cancel all comparisons, and mark the regions whose results are not yet acted on as to be compared again."""
         self._comparer.cancel()
         holes, unchanged = self.take_skipped()
         again = [*holes, *self._comparing, *(RegionSet.only(disk, region) for disk, region, _ in unchanged)]
@@ -127,7 +128,10 @@ class DiskResync:
         self._comparing.clear()
 
     def _written(self, disk: int, since: int) -> bytes:
-        """Return the bitmap of the regions that the secondary needs. It ends where the write log does not show that."""
+        """Return a bitmap of the disk's regions that the write log shows as missing on the secondary.
+
+        The bitmap ends at the first region for which the write log has no information.
+        """
         if since:
             return self._write_log.written_after(disk, since)
         written, before = b"", sum(map(self._write_log.regions, range(disk)))
@@ -138,8 +142,9 @@ class DiskResync:
         return written
 
     def _logged(self, disk: int, first: int) -> bytes:
-        """Return the bitmap from the region `first` on that the change logs show. The regions beyond its end are
-        to be compared.
+        """Return a bitmap of the disk's regions, from `first` on, that the change logs show as dirty.
+
+        The regions beyond the bitmap's end are to be compared by checksum.
         """
         dirty = (self._dirty(disk) or b"")[first:]
         if 0 not in dirty:

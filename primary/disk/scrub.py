@@ -39,14 +39,14 @@ class Region(NamedTuple):
 
 
 class DurableEpoch(NamedTuple):
-    """All writes up to this epoch are on the secondary's stable storage."""
+    """An epoch up to which all disk writes are on the secondary's stable storage."""
 
     epoch: int  # the engine's number
     closed: int  # the write log's number
 
 
 class Mismatch(NamedTuple):
-    """An unconfirmed mismatch of a region."""
+    """A region's mismatch between the hosts that the scrub has seen once, and must confirm by a second comparison."""
 
     recheck_at: float
     closed: int  # the region had no writes after this write log epoch
@@ -54,14 +54,14 @@ class Mismatch(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """Confirmed mismatches that require an action."""
+    """The regions whose mismatch the scrub has confirmed, and that require an action."""
 
     diverged: list[Region]  # both copies are readable, and one has changed without a write of the guest
     unreadable: list[Region]  # only this host can read them, so they are to be resynced
 
 
 class Scrub:
-    """Cycles through the regions of one guest's disks that have data on either host. Epoch loop thread only."""
+    """Compares a guest's disks with the secondary's in a continuous cycle, skipping holes. Epoch loop thread only."""
 
     def __init__(self, disks: Disks, comparer: RegionComparer) -> None:
         self._disks = disks
@@ -87,7 +87,7 @@ class Scrub:
         self._in_progress = False
 
     def poll(self, synced: DurableEpoch, now: float, *, output_waiting: bool) -> Findings:
-        """Start a comparison if one is due. Return what was confirmed since the last call. `now` is in seconds."""
+        """Start a comparison if one is due. Return the mismatches confirmed since the last call. `now` is in s."""
         self._now = now
         self._comparer.tick()
         if self._suspects and (stall := self._disks.stall()) and stall.hung:  # a write may be in flight for any time

@@ -42,7 +42,10 @@ _Eras: TypeAlias = "dict[int, tuple[int, DatedSamples]]"  # by disk: the new era
 
 
 class ChangeTracking:
-    """Advances the change logs of one guest. Only the epoch loop's thread may call the methods."""
+    """Advances the sync points in a guest's change logs as its epochs become durable on the secondary.
+
+    Only the epoch loop's thread may call the methods.
+    """
 
     def __init__(self, trackers: Mapping[int, Tracker], run: Callable[[Callable[[], None]], None]) -> None:
         """`trackers`: by disk number; a disk without tracking has none. `run` executes calls in order on another
@@ -90,8 +93,10 @@ class ChangeTracking:
             return None
 
     def wrote(self, pieces: Iterable[memoryview], *, resyncing: bool = False) -> None:
-        """Record the writes of a part. Each piece is a run of write log records. `resyncing`: some may be copies of old
-        data, which must not be dated as new.
+        """Record the disk writes of a part, and note some of their offsets for later sampling.
+
+        Each piece is a run of write log records. `resyncing`: some may be copies of old data, which must not be dated
+        as new, so no offset is noted.
         """
         for piece in pieces:
             self._written = True
@@ -100,7 +105,10 @@ class ChangeTracking:
                     self._recent[disk].add(offset)
 
     def closed(self, epoch: int, now: float, *, changed: bool) -> None:
-        """Record a complete epoch, after wrote() for its final part. `changed`: it has writes. `now` is in seconds."""
+        """Record a complete epoch, and start or continue a round that advances the change logs' sync points.
+
+        Call wrote() for the epoch's final part first. `changed`: the epoch has disk writes. `now` is in seconds.
+        """
         self._remote = {}
         if not self._trackers or not self._session:
             return
@@ -133,8 +141,10 @@ class ChangeTracking:
             self._submit(partial(self._advance, points, eras))
 
     def narrow(self, session: str, epoch: int, written: Callable[[int], bytes | None]) -> None:
-        """Leave only the regions dirty that were written after an epoch that is durable on the secondary. `written`
-        returns their bitmap for a disk, or None if they are not known. It is called on the other thread.
+        """Clear all regions in the change logs except those written after `epoch`, which is durable on the secondary.
+
+        `written` returns the bitmap of those regions for a disk, or None if they are not known. It is called on the
+        disk thread.
         """
         blocks = {disk: recent.take() for disk, recent in self._recent.items()}
 

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from checkpointd.primary.machine.window import Window
 
 REQUEST_NS: Final = 3_000_000  # the run time that a request is assumed to need, such as a database's transaction
-BURST_NS: Final = 4_000_000  # that, and the time to resume the guest
-BURST_SHARE: Final = 0.2  # of the limit, for one burst; at the end of a sync, a client waits for three and two parts
-PEAK_NS: Final = 15 * SECOND  # for which a sample counts, because the next may fall between two bursts of the guest
+BURST_NS: Final = 4_000_000  # REQUEST_NS plus the time to resume the guest
+BURST_SHARE: Final = 0.2  # of --max-output-delay, per burst; as a sync ends, a client waits for 3 bursts and 2 parts
+PEAK_NS: Final = 15 * SECOND  # how long a sample counts, because the next may fall between two bursts of the guest
 RETRY_SPEEDUP: Final = 2  # a backoff ends early if replication becomes this much faster
 
 
@@ -36,8 +36,9 @@ class Admission:
             self._sampled = nbytes, now + PEAK_NS
 
     def failed(self, nbytes: int, now: int) -> None:
-        """Record that a backlog of this size has stalled the guest, or would have. No throttle follows for some time,
-        so that its clients do not wait again and again.
+        """Record that a backlog of `nbytes` has stalled the guest, or would have, and start a backoff.
+
+        The guest is not throttled during the backoff, so that its clients do not wait again and again.
         """
         if now >= self._failed[1]:
             is_repeated = now < self._failed[1] + self._backoff_ns
@@ -45,19 +46,19 @@ class Admission:
             self._failed = max(nbytes, RETRY_SPEEDUP * self._most_bytes), now + self._backoff_ns
 
     def is_overloaded(self, now: int) -> bool:
-        """Return whether the samples alone show that the guest writes too fast."""
+        """Return whether the recently sampled bursts show that the guest writes too fast to be protected."""
         return now < self._sampled[1] and self._sampled[0] > self._most_bytes
 
     def is_backing_off(self, now: int) -> bool:
-        """Return whether a failure alone forbids the throttle."""
+        """Return whether the throttle is disabled because it has recently stalled the guest for too long."""
         return now < self._failed[1] and self._failed[0] > self._most_bytes
 
     def admits(self, now: int) -> bool:
-        """Return whether the guest may be throttled."""
+        """Return whether replication is fast enough for the guest's bursts, so that the guest may be throttled."""
         return self.shortfall(now) <= 1
 
     def shortfall(self, now: int) -> float:
-        """Return how many times faster replication would have to be. At most 1: it is fast enough."""
+        """Return how many times faster replication would have to be for the guest's bursts. At most 1: fast enough."""
         bursts = (nbytes for nbytes, until in (self._sampled, self._failed) if now < until)
         return max(bursts, default=0) / self._most_bytes
 

@@ -17,12 +17,12 @@ class TokenBucket:
     """A token bucket that is charged after the work, stored as the time at which it is free of debt."""
 
     def __init__(self, burst_ns: int, now: int) -> None:
-        """`burst_ns`: the cost that can be saved up."""
+        """`burst_ns` is the bucket's capacity: the most cost that an idle period can save up for later."""
         self._burst_ns = burst_ns
         self.ready_at = now
 
     def charge(self, cost_ns: int, share: float, now: int) -> None:
-        """Deduct the cost since the last call. The bucket has been refilled at `share`, which must be positive."""
+        """Deduct `cost_ns`, and update `ready_at`. The bucket refills at the rate `share`, which must be positive."""
         self.ready_at = round(
             min(max(self.ready_at + cost_ns / share, now - self._burst_ns / share), now + MAX_DEBT_NS)
         )

@@ -35,16 +35,16 @@ class Tick:
     round_trip_ns: int = 0  # of the control link
     storage_waiting: bool = False  # requests to a volume of this host make no progress, so the guest may not suspend
     _: KW_ONLY
-    transmitted: int = 0  # like `sent`, but confirmed by its kernel, and so also in the middle of a message
-    delay_ns: int = 0  # by which recent round trips have exceeded `round_trip_ns`: the link or the secondary is busy
+    transmitted: int = 0  # like `sent`, but confirmed by the secondary's kernel, also in the middle of a message
+    delay_ns: int = 0  # excess of recent round trips over `round_trip_ns`: the link or the secondary is busy
     peer_storage_responds: bool = False  # as in the last HEARTBEAT_ACK
-    write_window: int | None = None  # the same
-    device_model_waiting: bool = False  # it keeps the guest from suspending, and is not flushing writes
+    write_window: int | None = None  # as in the last HEARTBEAT_ACK
+    device_model_waiting: bool = False  # the device model keeps the guest from suspending, and is not flushing writes
 
 
 @dataclass(frozen=True, slots=True)
 class FitnessChanged:
-    """The evidence about either host has changed, or has become too old."""
+    """The fitness of this host or of the secondary's has changed, or its evidence has become too old."""
 
     own: Fitness
     peer: Fitness
@@ -52,21 +52,21 @@ class FitnessChanged:
 
 @dataclass(frozen=True, slots=True)
 class PolicyChanged:
-    """The options were reloaded."""
+    """A reload of the options has produced new parameters for the state machine."""
 
     policy: PrimaryPolicy
 
 
 @dataclass(frozen=True, slots=True)
 class BuffersResized:
-    """The next part is captured with these sizes. Like a measurement, this causes no instruction."""
+    """The arenas and the delta cache have new sizes, which apply from the next part. This causes no instruction."""
 
     sizes: Sizes
 
 
 @dataclass(frozen=True, slots=True)
 class FenceDelayChanged:
-    """The options were reloaded. The same delay as before has no effect."""
+    """A reload of the options has set the delay before the secondary is fenced. An unchanged delay has no effect."""
 
     delay_ns: int | None  # from the last contact to the fence; None: never fence
 
@@ -100,10 +100,10 @@ class DigestsReceived:
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """A part is in its arena. Result of CaptureDisks, Precopy or Checkpoint."""
+    """A part was captured into its arena, and can be sent. Result of CaptureDisks, Precopy or Checkpoint."""
 
     arena: int
-    pages: int  # that the guest has written; a hot page counts only if it has changed
+    pages: int  # pages that the guest has written; a hot page counts only if it has changed
     left: int = 0  # pages that are still dirty after a pre-copy iteration
     closed: int | None = None  # the output epoch that the checkpoint has closed, if any
     pause_ns: int = 0  # how long the guest was suspended
@@ -121,7 +121,7 @@ class Staged:
 
 @dataclass(frozen=True, slots=True)
 class GuestSuspended:
-    """Result of SuspendGuest."""
+    """Flow control has suspended the guest, and its backlog was counted. Result of SuspendGuest."""
 
     dirty: int  # pages
     writes: int = 0  # bytes of disk writes that are not yet captured
@@ -219,7 +219,7 @@ class SendFailed:
 
 @dataclass(frozen=True, slots=True)
 class Acked:
-    """The secondary has the complete part."""
+    """The secondary has acknowledged a part: it has received and verified all of its frames."""
 
     epoch: int
     part: int
@@ -236,7 +236,7 @@ class FramesMissing:
 
 @dataclass(frozen=True, slots=True)
 class Deferred:
-    """The part waits on the secondary, for memory or behind a long commit, and that work is advancing."""
+    """The secondary defers a part until it has memory or has finished a long commit. It is still making progress."""
 
     epoch: int
     part: int
@@ -296,7 +296,7 @@ class GuestEnded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestProbed:
-    """Result of ProbeGuest. A guest whose host does not respond is neither alive nor ended."""
+    """Whether the guest is alive or has ended. Result of ProbeGuest. If its host does not respond, both are False."""
 
     alive: bool  # see Domain.is_alive()
     ended: bool  # see Domain.ended()
@@ -327,28 +327,28 @@ class SwitchoverRequested:
 
 @dataclass(frozen=True, slots=True)
 class SwitchoverAnswered:
-    """Result of SendSwitchoverRequest."""
+    """The secondary has replied whether it could start the guest now. Result of SendSwitchoverRequest."""
 
     problem: Problem | None  # why the secondary could not start the guest now
 
 
 @dataclass(frozen=True, slots=True)
 class HandoverStored:
-    """Result of StoreHandover."""
+    """The handover is stored, and the guest is paused. Result of StoreHandover."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class HandoverNotStored:
-    """Result of StoreHandover. The guest is not paused."""
+    """The handover could not be stored, and the guest was not paused. Result of StoreHandover."""
 
     problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
 class HandoverPending:
-    """The secondary does not run the guest now, but it may start it, or may have run it."""
+    """The secondary's reply to a handover is undecided: the guest does not run there now, but may start or have run."""
 
     problem: Problem | None
 
@@ -360,7 +360,7 @@ class HandoverCompleted:
 
 @dataclass(frozen=True, slots=True)
 class HandoverDeclined:
-    """The secondary has not run the guest from the last epoch, and never will."""
+    """The secondary has declined the handover: it has not run the guest from the last epoch, and never will."""
 
     problem: Problem | None
 
@@ -379,7 +379,7 @@ class DetachRequested:
 
 @dataclass(frozen=True, slots=True)
 class BacklogCounted:
-    """The guest's writes that are not yet captured. The driver reports it at FlowControl.count_at."""
+    """The driver has counted the guest's writes that are not yet captured. This is due at FlowControl.count_at."""
 
     dirty: int  # pages
     writes: int  # bytes of disk writes
@@ -387,7 +387,7 @@ class BacklogCounted:
 
 @dataclass(frozen=True, slots=True)
 class BurstSampled:
-    """What the guest has dirtied since the last pre-copy part. The driver reports it at FlowControl.sample_at."""
+    """The driver has counted the pages dirtied since the last pre-copy part. This is due at FlowControl.sample_at."""
 
     pages: int
 
@@ -402,7 +402,7 @@ class OutputWaiting:
 
 @dataclass(frozen=True, slots=True)
 class CpuTimeUsed:
-    """The CPU times between the last pause and the one that is about to begin."""
+    """The CPU time that the engine and each vCPU have used between the last pause and the one about to begin."""
 
     engine_ns: int
     vcpus_ns: Sequence[int]
@@ -410,7 +410,7 @@ class CpuTimeUsed:
 
 @dataclass(frozen=True, slots=True)
 class OverheadChanged:
-    """The host's other guests use a different part of --max-overhead."""
+    """The share of the host's budget (--max-overhead) that the other guests' checkpoints use has changed."""
 
     neighbours: Sequence[float]  # for each guest; 1.0 is one CPU
 
@@ -448,7 +448,7 @@ class NewSession:
 
 @dataclass(frozen=True, slots=True)
 class StartFullSync:
-    """Mark every page as pending, because no earlier dirty log is trusted. Always follows DiscardInFlight."""
+    """Start a full sync: mark every page as pending, whatever the dirty log shows. Always follows DiscardInFlight."""
 
     peer_empty: bool = False  # the secondary has no pages, so it needs no list of unpopulated ones
 
@@ -476,7 +476,7 @@ class Precopy:
     arena: int
     epoch: int
     part: int
-    max_pages: int | None = None  # to be sent, approximately; None: as many as fit
+    max_pages: int | None = None  # approximate limit of the pages to send; None: as many as fit
     oversized: bool = False  # the guest is protected, and stays suspended until this epoch is captured
 
 
@@ -502,10 +502,10 @@ class Checkpoint:
     close_output: bool  # close an output epoch. False: the buffer is at its limit of closed epochs
     buffering: bool = False  # output is already buffered
     timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout
-    last: bool = False  # of a switchover
+    last: bool = False  # this is the last checkpoint of a switchover
     throttled: bool = False  # SuspendGuest has already suspended the guest
     keep_log: bool = False  # do not clean the dirty log, so that its pages stay writable
-    hot: int = 0  # pages that the last checkpoint has left in it
+    hot: int = 0  # pages that the last checkpoint has left in the dirty log
 
     @property
     def keep_suspended(self) -> bool:

@@ -60,7 +60,7 @@ class ExitStatus:
 
     @property
     def unprotected(self) -> Problem | None:
-        """Why the next engine starts in the state `unprotected`. None: it starts in `connecting`."""
+        """The reason with which the next engine starts in the state `unprotected`. None: it starts in `connecting`."""
         return self.reason if isinstance(self.decision, LaterTerm) and not self.replicated else None
 
     def apply_to(self, record: Ownership) -> Ownership:

@@ -36,7 +36,7 @@ MIN_RUN_NS: Final = 1_000_000  # a shorter time is lost in waking the vCPUs
 # The run is also at least this fraction of the suspension, until that serves a request. Otherwise a guest that rewrites
 # its working set in each run would have it sent several times for one request.
 SUSPENSION_PER_RUN: Final = 100
-SUSPEND_SAMPLES: Final = 8  # the fastest of these suspends counts; the others may have waited for a disk
+SUSPEND_SAMPLES: Final = 8  # the fastest of this many suspends counts; the others may have waited for a disk
 # Thawing its tasks dirties pages of a guest, which no throttle reduces. They are counted after the least run time, and
 # are at most this many bytes per ns that a suspend takes: 1,000 threads dirty 19 MiB, and suspend in 3 ms or more.
 MAX_THAW_RATE: Final = 8
@@ -88,18 +88,18 @@ class FlowControl:
         self._suspended_ns: int | None = None  # when it began; None: the guest runs
         self._run_ns: int | None = None  # once it has its checkpoint: the run time that has filled the window
         self._precopy_budget = 0  # pages; beyond this, something other than the suspended guest is dirtying them
-        self._began_oversized = False  # although pre-copy had converged before
+        self._began_oversized = False  # the backlog needed pre-copy at its start, although pre-copy had converged
         self._suspensions: deque[tuple[int, int]] = deque()  # the start and the end of recent ones
         # For the status:
         self._cause = ThrottleCause.MEMORY
-        self._limited_until = now  # STATUS_NS after --max-throttle last prevented or ended one
+        self._limited_until = now  # STATUS_NS after --max-throttle last prevented or ended a suspension
 
     def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
         self._allowed_from = now
         self.resize(policy)
 
     def resize(self, policy: PrimaryPolicy) -> None:
-        """Apply the policy's sizes of the buffers."""
+        """Apply a policy in which the sizes of the arenas or of the delta cache have changed."""
         self._policy = policy
         self.window.reconfigure(policy)
         self.hot.resize(policy.cache_pages, policy.arena_pages)
@@ -112,29 +112,37 @@ class FlowControl:
 
     @property
     def is_full(self) -> bool:
-        """Whether the backlog exceeds its limit. In pre-copy each part takes all disk writes, so they do not count."""
+        """Whether the backlog exceeds its limit, so that the guest must be checkpointed or throttled.
+
+        Disk writes do not count during pre-copy, because each part takes all of them.
+        """
         # No limit is below the window, and that test is much cheaper.
         return self._log_full or (self._memory + self._writes > self.window.nbytes and self._room < 0)
 
     @property
     def is_oversized(self) -> bool:
-        """Whether the backlog needs pre-copy before a checkpoint."""
+        """Whether the dirty pages are too many for one checkpoint's arena, so that pre-copy must come first."""
         return self._memory > MAX_CHECKPOINT_FILL * self._policy.checkpoint_bytes
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether the guest runs freely, so that its backlog is not known."""
+        """Whether flow control is interrupted: the guest is not throttled, and its backlog is not counted."""
         return self._ceiling == math.inf
 
     @property
     def precopy_pages(self) -> int | None:
-        """The limit of a pre-copy part. Suspensions last as long as parts do. None: only the arena limits it."""
+        """The most pages in the next pre-copy part. None: only the arena limits it.
+
+        Parts are kept small because a throttled guest stays suspended for about as long as a part takes.
+        """
         pages = max((self.window.sync_part_bytes if self.is_interrupted else self.window.nbytes) // PAGE_SIZE, 1)
         return None if self.is_interrupted and pages >= self._policy.arena_pages else pages
 
     def waited(self, reply_ns: int, now: int) -> int:
-        """Return how long a client may have waited, whose reply has been buffered for `reply_ns`. That includes the
-        suspensions which have delayed the reply, and the time that a slow guest takes to freeze and thaw its tasks.
+        """Return the ns that a client may have waited in total, if its reply has been buffered for `reply_ns`.
+
+        The total includes the suspensions that have delayed the reply, and the time that a slow guest takes to freeze
+        and thaw its tasks.
         """
         since, run_ns, slack_ns = now - reply_ns, REQUEST_NS, LATE_REPLY_NS if reply_ns else 0
         current = [] if self._suspended_ns is None else [(self._suspended_ns, now)]
@@ -148,11 +156,11 @@ class FlowControl:
         return now - since + frozen_ns
 
     def is_in_control(self, now: int) -> bool:
-        """Return whether the epoch is certain to complete as long as the secondary makes progress."""
+        """Return whether the backlog is held to the window, so that the epoch completes if the secondary advances."""
         return self._ceiling is None and now >= self._limited_until
 
     def status(self, now: int) -> ThrottleStatus | None:
-        """Return the throttle of the last STATUS_NS. None: there was none."""
+        """Return how much the guest was throttled in the last STATUS_NS, and why. None: it was not."""
         since, at_limit = now - STATUS_NS, now < self._limited_until
         current = [] if self._suspended_ns is None else [(self._suspended_ns, now)]
         if not (current or at_limit or (self._suspensions and self._suspensions[-1][1] > since)):
@@ -170,7 +178,7 @@ class FlowControl:
 
     @property
     def count_at(self) -> int:
-        """When the driver has to report BacklogCounted."""
+        """The time at which the driver must next count the backlog and report BacklogCounted, or NEVER."""
         if self.is_suspended or self.is_interrupted or self.is_full:
             return NEVER
         if self._thawed is None:
@@ -181,17 +189,19 @@ class FlowControl:
 
     @property
     def due_at(self) -> int:
-        """When the running guest has to be stopped, for a checkpoint or by the throttle."""
+        """The time at which a full backlog requires a checkpoint or the throttle. NEVER: not full, or suspended."""
         return self._run_until if self.is_full and not self.is_suspended else NEVER
 
     @property
     def suspend_at(self) -> int:
-        """When the guest is throttled, if replication lags then."""
+        """The time from which the guest may be throttled: `due_at`, or later if --max-throttle requires it."""
         return max(self.due_at, self._allowed_from) if self._policy.max_throttle else NEVER
 
     def checkpoint_at(self, scheduled: int) -> int:
-        """Return when the next checkpoint starts, which the scheduler has planned for `scheduled`. A suspension has
-        only one, because the device model saves its state when it stops.
+        """Return the start time of the next checkpoint: the scheduler's time `scheduled`, adjusted for flow control.
+
+        A suspended guest gets one checkpoint at once, and no second one (NEVER), because the device model saves its
+        state when it stops.
         """
         if self._suspended_ns is not None:
             return self._suspended_ns if self._run_ns is None else NEVER
@@ -200,8 +210,9 @@ class FlowControl:
         return min(max(scheduled, self._scheduled_from), self.due_at)
 
     def must_suspend(self, now: int, *, can_checkpoint: bool) -> bool:
-        """Return whether to throttle the guest now. A checkpoint is enough if it would be acked before the guest has
-        written as much again.
+        """Return whether to throttle the guest now, because its backlog is full.
+
+        No throttle is needed if a checkpoint can start, and would be acked before the guest has written as much again.
         """
         if now < self.due_at:
             return False
@@ -218,7 +229,10 @@ class FlowControl:
 
     @property
     def resume_at(self) -> int:
-        """When the suspension ends. After its checkpoint, the next run is timed to span the ack."""
+        """The time at which the throttled guest must be resumed, or NEVER.
+
+        Once its checkpoint is taken, the guest is resumed so that its next run spans the ack.
+        """
         if self._suspended_ns is None:
             return NEVER
         if self._ceiling is not None and not self.is_full:
@@ -234,9 +248,11 @@ class FlowControl:
         return min(self.window.drained_at + RUN_AFTER_ACK_NS - self._run_ns, latest)
 
     def runs_before_checkpoint(self, now: int) -> bool:
-        """Return whether to end a long suspension that waits for the last parts of a sync. The next checkpoint starts
-        to buffer the output, so a client would otherwise wait for those three parts, and then for two epochs.
-        If the last run has made pre-copy necessary again, so would the next, and the sync would never end.
+        """Return whether to resume a guest that has long been suspended while the last parts of a sync are sent.
+
+        The next checkpoint starts to buffer the output, so a client would otherwise wait for those three parts, and
+        then for two epochs. The guest is not resumed if its last run has made pre-copy necessary again: so would the
+        next, and the sync would never end.
         """
         is_due = self._ceiling is None and self._run_ns is None and not self._began_oversized
         return is_due and now - (self._suspended_ns or now) > MAX_DELAY_SHARE * self.window.limit_ns
@@ -268,21 +284,26 @@ class FlowControl:
         self.admission.sampled(pages * PAGE_SIZE * BURST_NS // max(now - self.precopy_ns, BURST_NS), now)
 
     def write_log_full(self) -> None:
-        """Treat the backlog as full until the next checkpoint, whatever parts of disk writes precede that."""
+        """Record that the write log is filling up, so that the backlog counts as full until the next checkpoint.
+
+        Parts that carry only disk writes do not end this. The call has no effect while the window is not the limit.
+        """
         self._log_full = self._ceiling is None
 
     def suspend_awaits_writes(self) -> None:
-        """Record that the guest suspends only after its disk writes. The write log slows them, so their transfer is
-        progress. The next chance may be as far away, so the guest then stays suspended until the checkpoint.
+        """Record that the guest cannot suspend until its disk writes complete, and treat the backlog as full.
+
+        The write log slows these writes, so their transfer counts as progress. Once the guest has suspended, it stays
+        so until the checkpoint, because the next suspend may take as long.
         """
         self._ceiling, self._log_full = None, True
 
     def writes_staged(self) -> None:
-        """Record a part that has only disk writes."""
+        """Record that a part with only disk writes was staged, which removes them from the backlog."""
         self._writes = 0
 
     def precopied(self, part: Staged, now: int) -> bool:
-        """Record a pre-copy part. Return True if the rest is small enough for the checkpoint."""
+        """Record a staged pre-copy part. Return True if the remaining dirty pages are few enough for the checkpoint."""
         self.hot.reset()
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
         self.sample_at = NEVER if self.is_suspended else self.precopy_ns + BURST_NS
@@ -314,7 +335,7 @@ class FlowControl:
             self._run_until = max(self._run_until, now + part.pause_ns)
 
     def overflowed(self, pages: int, now: int) -> None:
-        """Record a checkpoint that has found too many pages, and has resumed the guest."""
+        """Record a checkpoint that has failed, and resumed the guest, because its dirty `pages` exceed the arena."""
         self.hot.reset()
         self._count(pages, self._writes, now)
         if self.is_suspended:
@@ -322,22 +343,26 @@ class FlowControl:
         self._run_until = now
 
     def interrupt(self) -> None:
-        """Let the guest run freely until the next part of memory is captured."""
+        """Interrupt flow control: the guest is not throttled until the next part with memory pages is captured."""
         self._ceiling, self._log_full = math.inf, False
         self.hot.reset()
         self.window.set_clients(has_clients=True)  # the output of a sync may not be buffered, and is then not seen
 
     def catch_up(self) -> None:
-        """End an interruption while output is buffered. Clients wait anyway, so the guest stays suspended for all of
-        its backlog, unless that would take too long.
+        """Make the window the limit again at once, so that the guest stays suspended until all its backlog is sent.
+
+        This is called while output is buffered, when clients wait anyway. It does nothing if the transfer would take
+        too long, or if the dirty log was lost.
         """
         limit_ns = min(self._policy.suspension_limit_ns, self._policy.stall_timeout_ns)
         if not self._is_log_lost and self.window.transfer_ns(self._memory) <= limit_ns:
             self._ceiling = None
 
     def check_suspension(self, now: int, *, in_sync: bool) -> None:
-        """End a suspension that has reached its limit. `in_sync`: no replica depends on it, so none is started that is
-        expected to reach the limit.
+        """Interrupt flow control if the guest's suspension has reached its share of --max-output-delay.
+
+        `in_sync`: a sync is in progress, and no replica depends on the throttle. Flow control is then also interrupted
+        before a suspension that is expected to reach that limit.
         """
         limit_ns = self._policy.suspension_limit_ns
         if self.is_suspended and self.waited(0, now) > limit_ns:
@@ -355,12 +380,12 @@ class FlowControl:
     # ------------------------------------------------------------ the secondary
 
     def captured(self, now: int) -> None:
-        """Record any step of a capture. That is progress only while no earlier part waits for the secondary."""
+        """Record a step of a capture as progress of replication, unless an earlier part still awaits its ack."""
         if not self.window.parts:
             self.progress_ns = now
 
     def check_progress(self, now: int, *, buffering: bool) -> None:
-        """Do not keep the guest waiting for a secondary that is lost or hung."""
+        """Interrupt flow control if replication makes no progress, so that a lost secondary cannot stall the guest."""
         waits = self.is_suspended or self.window.parts
         if waits and now - self.progress_ns > self._policy.throttle_timeout_ns(buffering=buffering):
             self.interrupt()
@@ -406,12 +431,12 @@ class FlowControl:
 
     @property
     def _excess(self) -> int:
-        """The bytes that have to be sent before a throttled guest can reply again."""
+        """The bytes that have to be sent before a throttled guest can reply to its clients again."""
         return self._memory + self._writes if self._ceiling is None else round(max(-self._room, 0) / (1 - CONVERGENCE))
 
     @property
     def _room(self) -> float:
-        """The bytes that the guest may still write."""
+        """The bytes that the guest may still write before its backlog reaches the limit. Negative beyond it."""
         if self._ceiling is None:
             least = (self._thawed or 0) + THAW_MARGIN * self.window.nbytes
             limit = min(max(self.window.nbytes, least), MAX_CHECKPOINT_FILL * self._policy.checkpoint_bytes)

@@ -18,19 +18,19 @@ from checkpointd.wire.messages import SyncRequest
 STEP_NS: Final = 200_000_000
 # A delayed sync may catch up on at most this much time. Otherwise it would saturate the link for as long as the delay.
 CATCH_UP_NS: Final = 2 * SECOND
-# A sync copies this much before it queues, or less if that takes longer than this. Its size is not known in advance,
-# because the secondary may have most pages.
+# A sync copies SHORT_BYTES before it queues, or less if that takes longer than SHORT_NS. Its size is not known in
+# advance, because the secondary may have most pages.
 SHORT_BYTES: Final = 64 << 20
 SHORT_NS: Final = 600_000_000  # for SHORT_BYTES at 1 Gb/s
-# A sync is stalled unless it gains this much in this time. That is half of the lowest --sync-rate. The time in which
-# the link carries its parts does not count: a second sync would only take half of that link.
+# A sync is stalled unless it gains MIN_GAIN_BYTES in STALLED_NS. That is half of the lowest --sync-rate. The time in
+# which the link carries its parts does not count: a second sync would only take half of that link.
 MIN_GAIN_BYTES: Final = 15 << 20
 STALLED_NS: Final = 30 * SECOND
 SPEED_WINDOW_NS: Final = 10 * SECOND  # the speed is averaged over one to two of these; it varies with other traffic
 
 
 class FullSync:
-    """Measures a sync, and decides how far it may advance."""
+    """Tracks the progress of a guest's full sync, and holds it to the rate that the sync queue has granted."""
 
     def __init__(self) -> None:
         self.has_begun = False  # a part of this session's sync has been due; not during a backoff
@@ -59,18 +59,21 @@ class FullSync:
         self._scanned = self._staged = 0
 
     def complete(self) -> None:
-        """Record that the guest is protected."""
+        """Record that the sync is complete, and reset the progress that is kept across sessions."""
         self.start(0, peer_empty=False)
         self._copied, self._least_left = 0, None
 
     def begin_part(self, now: int) -> None:
-        """Record that a part is due."""
+        """Record that a part of the sync is due. The first call of a session starts the measurement of the speed."""
         if not self.has_begun:
             self.has_begun = True
             self._marks = ((self.left, now),) * 2
 
     def allow(self, rate: int | None, now: int) -> None:
-        """Set the limit from now on, in bytes/s. 0: the sync waits; None: unlimited. Call this before each part."""
+        """Set the sync's rate limit in bytes/s, and add the credit earned since the last call. Call before each part.
+
+        A `rate` of 0 makes the sync wait, and None removes the limit.
+        """
         elapsed_ns = now - self._credited_ns
         if self._rate:
             elapsed_ns -= elapsed_ns % STEP_NS
@@ -84,7 +87,11 @@ class FullSync:
         self._rate = rate
 
     def transmitted(self, total_ns: int, now: int) -> None:
-        """Record PrimaryMachine.transmitting_ns. It does not count while the sync repeats an earlier session's work."""
+        """Exclude the time in which the link has carried parts from the time after which the sync counts as stalled.
+
+        `total_ns` is PrimaryMachine.transmitting_ns. Nothing is excluded while the sync repeats an earlier session's
+        work.
+        """
         if self._least_left is not None and self.left <= self._least_left:
             self._gained_ns = min(self._gained_ns + total_ns - self._transmitting_ns, now)
         self._transmitting_ns = total_ns
@@ -92,7 +99,7 @@ class FullSync:
     # ------------------------------------------------------------ disks
 
     def resynced(self, left: int, now: int) -> None:
-        """Record that the disk resync has `left` bytes left. That grows when it starts, or starts again."""
+        """Record that the disk resync has `left` bytes left. The number grows when a resync starts or restarts."""
         copied, self._disk_left = self._disk_left - left, left
         if copied < 0:
             self._marks = ((self.left, now),) * 2
@@ -100,7 +107,7 @@ class FullSync:
 
     @property
     def disk_pause_at(self) -> int:
-        """The number of remaining bytes at which the disk resync must pause for now. 0: it need not."""
+        """The remaining bytes at which the disk resync has spent its rate credit, and must pause. 0: no pause."""
         return 0 if self._rate is None else max(0, self._disk_left - max(self._credit, 0))
 
     @property
@@ -130,14 +137,14 @@ class FullSync:
     # ------------------------------------------------------------ results
 
     def request(self, now: int, ns_per_byte: float = 0) -> SyncRequest:
-        """Return this sync's entry for a queue. `ns_per_byte`: as measured by the Window."""
+        """Return this sync's entry for a sync queue. `ns_per_byte`: the speed that the Window has measured."""
         remaining = self._disk_left + round(self._memory_left * self._share)
         stalled = self._least_left is not None and now - self._gained_ns > STALLED_NS
         short = self._copied < SHORT_BYTES and self._copied * ns_per_byte < SHORT_NS
         return SyncRequest(max(remaining, min(self.left, 1)), short=short, stalled=stalled)
 
     def status(self, now: int) -> SyncStatus | None:
-        """Return the progress, without the place in the queue. None: no sync is in progress."""
+        """Return the sync's progress for the status, without its place in the queue. None: there is no sync."""
         if not (self.has_begun and (left := self.left)):
             return None
         before, since = self._marks[0]

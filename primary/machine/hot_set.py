@@ -19,7 +19,7 @@ MAX_MAPPING_FILL: Final = 0.5
 
 
 class HotSet:
-    """The pages that checkpoints have left in the dirty log."""
+    """Counts the hot pages, which checkpoints have left in the dirty log, and decides when the log is cleaned."""
 
     def __init__(self, cache_pages: int, arena_pages: int) -> None:
         self.resize(cache_pages, arena_pages)
@@ -27,7 +27,10 @@ class HotSet:
         self.reset()
 
     def resize(self, cache_pages: int, arena_pages: int) -> None:
-        """The arguments are the capacities. An arena has to hold the hot pages even if all of them change."""
+        """Limit the hot pages to what fits the delta cache and an arena, whose capacities are the arguments.
+
+        An arena has to hold the hot pages even if all of them change.
+        """
         self._max_pages = min(MAX_CACHE_FILL * cache_pages, arena_pages)
 
     def reset(self) -> None:
@@ -39,7 +42,10 @@ class HotSet:
         self._first = 0  # pages that the first epoch has dirtied
 
     def checkpointed(self, dirty: int, written: int, uncached: int, mapping_fill: float = 0.0) -> None:
-        """Record a checkpoint that has followed `keep_log`, and decide on the next. The counts are those of Staged."""
+        """Record a checkpoint, and set `keep_log`: whether the next checkpoint leaves the dirty log uncleaned.
+
+        The arguments are the fields `dirty`, `pages`, `uncached` and `mapping_fill` of the event Staged.
+        """
         self._written = max(written, self._written // 2, 1)
         fits = dirty < self._max_pages and mapping_fill <= MAX_MAPPING_FILL
         if not self.keep_log:
@@ -58,8 +64,10 @@ class HotSet:
         self.keep_log = fits and not is_stale and not self._is_above_mean(new, evicted)
 
     def _is_above_mean(self, new: int, evicted: int) -> bool:
-        """Return whether one more epoch would cost more than the mean since the log was cleaned. That mean is then at
-        its minimum. Sending an evicted page costs about as much as a fault.
+        """Return whether keeping the dirty log for one more epoch would cost more than the mean since it was cleaned.
+
+        The mean cost per epoch is then at its minimum, so it is time to clean. `new`: the pages that the last epoch has
+        added to the log. `evicted`: the hot pages that the delta cache has lost; sending one costs about a fault.
         """
         if self._epochs == 1:
             return False

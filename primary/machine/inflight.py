@@ -42,8 +42,10 @@ class InFlightPart:
             self.delivered_ns = now
 
     def advances(self, now: int, *, confirmed: bool, transmitted: bool) -> bool:
-        """Return whether the link's activity since the last tick is this part's progress, and restart its timers if so.
-        `confirmed`: a message has arrived. `transmitted`: some bytes have, which after a failure may be a handshake.
+        """Return whether the link has carried data of this part since the last tick, and restart its timers if so.
+
+        `confirmed`: the secondary has confirmed a message. `transmitted`: its kernel has confirmed some bytes. After a
+        failed transmission those may be a handshake, and do not count.
         """
         is_progress = self.sent and not self.has_arrived and (confirmed or (transmitted and not self.delivered_ns))
         if is_progress:
@@ -51,8 +53,10 @@ class InFlightPart:
         return is_progress
 
     def is_overdue(self, timeout_ns: int, allowance_ns: int, now: int) -> bool:
-        """Return whether the ack has timed out. The allowance comes first, and what has elapsed of it stays granted:
-        it shrinks as soon as the secondary recovers, which is before the ack.
+        """Return whether this part's ack has timed out, `allowance_ns` plus `timeout_ns` after its delivery.
+
+        The allowance is extra time for an overloaded secondary. What has elapsed of it stays granted even if
+        `allowance_ns` shrinks, because that happens as soon as the secondary recovers, which is before the ack.
         """
         self.timeout_from_ns = max(self.timeout_from_ns, min(self.delivered_ns + allowance_ns, now))
         return now - self.timeout_from_ns > timeout_ns
@@ -65,8 +69,8 @@ class InFlightPart:
 class InFlightParts:
     """The parts in flight, in the order of their capture. One is on the wire at a time.
 
-    That is the head, or the next part of its epoch while the secondary applies the head. Only the head is queried
-    and retransmitted.
+    That is the *head* (the oldest part), or the next part of its epoch while the secondary applies the head. Only the
+    head is queried and retransmitted.
     """
 
     def __init__(self, arenas: int) -> None:
@@ -104,7 +108,7 @@ class InFlightParts:
         return None
 
     def delivered(self, epoch: int, part: int, now: int, *, complete: bool = True) -> bool:
-        """Record the end of a transmission; not `complete`: it failed. Return False if there was none."""
+        """Record that a part's transmission has ended, or failed if not `complete`. False: no such part was sent."""
         found = self._sent(epoch, part)
         if found is None:
             return False
@@ -117,8 +121,10 @@ class InFlightParts:
         return True
 
     def acked(self, epoch: int, part: int, now: int) -> InFlightPart | None:
-        """Remove the head, free its arena, and return it. Repeat this until it returns None, because an ack includes
-        the part before, whose own ack may have been lost.
+        """Process the ack of a part: remove the oldest part, free its arena, and return it. None: no such part is sent.
+
+        Repeat the call until it returns None, because an ack also covers the part before, whose own ack may have been
+        lost.
         """
         if self._sent(epoch, part) is None:
             return None
@@ -129,7 +135,7 @@ class InFlightParts:
         return head
 
     def resend(self, epoch: int, part: int, ranges: tuple[tuple[int, int], ...] | None, now: int) -> SendPart | None:
-        """Return the instruction to retransmit frames. None: the part is being sent, or is not the head."""
+        """Return the instruction to retransmit frames of a part. None: it is being sent, or is not the oldest part."""
         head = self._sent(epoch, part)
         if head is None or head is not self.head or not head.delivered:
             return None

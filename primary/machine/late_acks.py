@@ -10,9 +10,9 @@ from typing import Final
 NS_PER_BYTE: Final = 200
 # In multiples of --peer-timeout (1 s), which is longer on slow hosts and links:
 LATE: Final = 0.4  # an ack normally takes milliseconds
-STALL_MAX: Final = 4  # that one late ack counts for, so that one or two outages are no pattern
-WINDOW: Final = 120
-STALLS_TOLERATED: Final = 10  # in WINDOW
+STALL_MAX: Final = 4  # the most that one late ack counts for, so that one or two outages are no pattern
+WINDOW: Final = 120  # the period over which stalls are added up
+STALLS_TOLERATED: Final = 10  # their total length in WINDOW
 
 
 class LateAcks:
@@ -33,7 +33,10 @@ class LateAcks:
         return self._total > STALLS_TOLERATED * self._unit
 
     def observe(self, now: int, acked_epoch: int | None, confirmed_bytes: int, *, is_awaited: bool) -> None:
-        """Call this in each iteration of the epoch loop. `is_awaited`: buffered output waits for an ack."""
+        """Update the total wait for late acks. Call this in each iteration of the epoch loop.
+
+        `confirmed_bytes`: the total that the secondary has received. `is_awaited`: buffered output waits for an ack.
+        """
         elapsed, self._observed = now - self._observed, now
         if self._awaited and elapsed < LATE * self._unit:  # otherwise this host has stalled
             self._waited += elapsed

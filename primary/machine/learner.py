@@ -7,11 +7,11 @@ from typing import Final
 from checkpointd.daemon.status import LearnerStatus
 from checkpointd.util.problem import Problem
 
-# For which a round copies missing regions. An interruption loses that much progress, and each round costs an era.
+# How long a round copies missing regions. An interruption loses that much progress, and each round costs an era.
 COPY_NS: Final = 10_000_000_000
-ROUND_MIN_NS: Final = 1_000_000_000  # once no region is missing; each round waits for the guest's writes in flight
+ROUND_MIN_NS: Final = 1_000_000_000  # least time per round once no region is missing; each waits for writes in flight
 LAG_MAX_NS: Final = 5_000_000_000  # of writes that may be missing. The guest is unprotected while they are resynced
-FEW_REGIONS: Final = 64  # are resynced in under a second, however long the round has taken
+FEW_REGIONS: Final = 64  # this many are resynced in under a second, however long the round has taken
 RETRY_NS: Final = 30_000_000_000  # without a completed round; outlasts a restart of the learner's secondary
 BURST_NS: Final = 200_000_000  # of unused rate that is kept, so that waiting in steps does not reduce the rate
 
@@ -49,8 +49,10 @@ class LearnerProgress:
         )
 
     def round_began(self, now: int, missing_bytes: int, written_bytes: int, regions: int, *, running: bool) -> None:
-        """Record that the learner has stored a sync point, which completes the previous round. It needs the missing
-        regions, and the `written_bytes` of that round, which are in this many other `regions`.
+        """Record that the learner has stored a sync point, which completes one round and begins the next.
+
+        `missing_bytes`: the size of the regions that are still to be copied whole. `written_bytes`: the guest's
+        recent writes that it still needs, which are in `regions` other regions. `running`: the guest runs.
         """
         previous, self._round_ns = self._round_ns, now
         is_shrinking, self._written_bytes = written_bytes < self._written_bytes, written_bytes
@@ -70,13 +72,13 @@ class LearnerProgress:
         self._is_final = True
 
     def session_failed(self, now: int, problem: Problem, *, temporary: bool) -> None:
-        """Record the end of a session. Start another one unless `has_failed` is then set."""
+        """Record that a session with the learner has failed. The caller retries unless `has_failed` is then set."""
         self._problem, self._caught_up_until, self._round_ns = problem, now, None
         self.has_failed = not temporary or now - self._completed_ns >= RETRY_NS
 
 
 class RateLimit:
-    """Paces the copy of missing regions."""
+    """Holds the copy of a learner's missing regions to the `rate` that the sync queue has granted."""
 
     def __init__(self) -> None:
         self.rate: int | None = 0  # bytes/s; 0: the copy waits; None: unlimited

@@ -119,7 +119,7 @@ class PrimaryMachine:
         self.peer_lost = False  # the secondary has timed out, or accepts no session
         self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
         self._yield = YieldPolicy(policy, last_yield)
-        self._earlier_epoch: int | None = None  # of a replica from before this session that has all released output
+        self._earlier_epoch: int | None = None  # epoch of an earlier session's replica that has all released output
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
         self._has_resumed = False  # the session was resumed, and no epoch has been acked since
@@ -139,7 +139,7 @@ class PrimaryMachine:
         if handed_over:
             self.state = PrimaryState.HANDED_OVER
             self.reason = problems.handed_over(handed_over.epoch, handed_over.fault)
-        self._resize = False  # a StopRequested has asked for it
+        self._resize = False  # a StopRequested has asked to grow the disks
         self._last_writes_deadline: int | None = None  # set when the guest ends
         # Event types that have raised an alarm. They can occur ten times a second, so further alarms are suppressed
         # until an epoch is captured in a single checkpoint.
@@ -219,30 +219,32 @@ class PrimaryMachine:
 
     @property
     def needs_last_checkpoint(self) -> bool:
-        """Whether a switchover is in progress for which COLO has to end."""
+        """Whether a switchover is in progress that will take a last checkpoint, for which COLO has to end."""
         return self._switchover.needs_last_checkpoint
 
     @property
     def keeps_replica(self) -> bool:
-        """Whether the secondary may have a better copy than this host, whose storage or device model has failed."""
+        """Whether the replica is kept as the better copy, because this host's storage or device model has failed."""
         return self.output.replicated and self._yield.replica_is_better
 
     @property
     def yield_obstacle(self) -> Problem | None:
-        """Why the guest stays on this host although the host is unfit."""
+        """Why the guest is not moved to its standby although this host is unfit. None: nothing prevents a yield."""
         if self.state in (PrimaryState.HANDED_OVER, PrimaryState.STOPPED):
             return None
         return self._yield.obstacle(self._now, has_replica=self._replica_epoch is not None)
 
     @property
     def sync_may_wait(self) -> bool:
-        """Whether a sync may be queued and limited, because no client waits for it."""
+        """Whether a sync is in progress while no output is buffered, so that it may be queued and rate-limited."""
         return not self.output.buffering and self.state is PrimaryState.SYNCING
 
     @property
     def peer_timeout_ns(self) -> int:
-        """The time without a message after which the secondary is lost. One whose replies have been late gets longer,
-        until a client's wait requires an invalidation.
+        """The time without a message after which the secondary counts as lost.
+
+        It exceeds --peer-timeout during a first sync without buffered output. It also does if the secondary's recent
+        replies were late, unless an invalidation is pending.
         """
         if self.acked_epoch is None and not self.output.buffering:
             return FULL_SYNC_TIMEOUT_FACTOR * self.policy.peer_timeout_ns
@@ -251,14 +253,17 @@ class PrimaryMachine:
 
     @property
     def sync_delay_ns(self) -> int:
-        """Tick.delay_ns, if no client waits for the secondary. A sync repeats its requests that much later."""
+        """How late the secondary's recent replies were, during a sync without buffered output; otherwise 0.
+
+        The sync repeats its requests that much later.
+        """
         tick, _ = self._last_tick
         replies = self._now - tick.last_contact_ns <= self.policy.ack_timeout_ns
         return tick.delay_ns if self.sync_may_wait and replies else 0
 
     @property
     def allowance_ns(self) -> int:
-        """What is added to the timeouts of a part."""
+        """The extra time that a sync's part gets before it times out, because the secondary's replies are late."""
         return TURNS_PER_PART * self.sync_delay_ns
 
     def deadline(self) -> int | None:
@@ -477,7 +482,7 @@ class PrimaryMachine:
 
     @property
     def awaits_yield(self) -> bool:
-        """Whether missing checkpoints are due to a fault of this host, so that no timeout may end the replica."""
+        """Whether this host's storage or device model may have failed, so that no timeout may end the replica."""
         return self.output.replicated and self._yield.replica_may_be_better
 
     @property
@@ -507,7 +512,7 @@ class PrimaryMachine:
             self._emit(e.SendHello(resume=True))
 
     def _check_connecting(self, last_contact_ns: int) -> None:
-        """Report a secondary that accepts no session. It gets more time while no client waits for it."""
+        """Set `peer_lost` if the secondary accepts no session in time. It gets longer while no output is buffered."""
         factor = BLOCKED_CONNECT_TIMEOUT_FACTOR if self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
         waited_ns = self._now - max(self._connecting_ns, last_contact_ns)
         self.peer_lost |= self._retry_ns is not None or waited_ns > factor * self.policy.peer_timeout_ns
@@ -592,7 +597,7 @@ class PrimaryMachine:
             self._emit(head.query(self._now))
 
     def _retry_session(self, problem: Problem) -> None:
-        """Run unprotected and retry later: the secondary has no replica, and cannot accept a session now."""
+        """Handle a temporary refusal by a secondary without a replica: run unprotected, and retry after a backoff."""
         if self.state is PrimaryState.STOPPING or self._retry_ns is not None:
             return
         if self._retry_after_ns == FIRST_RETRY_NS:
@@ -635,7 +640,7 @@ class PrimaryMachine:
 
     @property
     def _capture_stopped(self) -> bool:
-        """Whether nothing could be captured even with a free arena and a connected secondary."""
+        """Whether no part may be captured, even if an arena is free and the secondary is connected."""
         if self._yield.damage or self._yield.end_deferred or self._switchover.ends_capture:
             return True
         if self._yield.device_model_lost and self._next.phase is not CapturePhase.DRAIN:
@@ -645,7 +650,10 @@ class PrimaryMachine:
         return self._next.phase is CapturePhase.WAITING
 
     def _limit_throttle(self) -> None:
-        """Apply --max-output-delay to the throttle, unless buffered output has to wait in any case."""
+        """End a throttle that reaches --max-output-delay, unless buffered output has to wait in any case.
+
+        During a sync, also warn once if the guest writes too fast to be protected.
+        """
         in_sync = self.sync_may_wait
         if not (self.output.buffering and self._delay_limit.is_postponed(self._now)):
             self.flow.check_suspension(self._now, in_sync=in_sync)
@@ -656,7 +664,7 @@ class PrimaryMachine:
                 self._emit(e.Warn(problem))
 
     def _resume_if_due(self) -> None:
-        """End the throttle's suspension in time, and as soon as it can no longer lead to a checkpoint."""
+        """Resume a throttled guest when its suspension is due to end, or can no longer lead to a checkpoint."""
         ends = self._invalidation or self.state is PrimaryState.STOPPED or self._next.phase is CapturePhase.DRAIN
         if ends or self._capture_stopped:
             self.flow.interrupt()
@@ -791,11 +799,13 @@ class PrimaryMachine:
 
     @property
     def _forced_term(self) -> LaterTerm:
-        """The operator's decision, which overrides the arbiter."""
+        """The term in which the guest continues after `standalone --force`, which overrides the arbiter."""
         return LaterTerm(self._term + OVERRIDE_TERM_STEP)
 
     def _continue_alone(self, decision: LaterTerm, last_contact_ns: int, proof: str) -> None:
-        """Exit, unless the secondary has responded or the guest was handed over meanwhile. The next engine uses a later
+        """Exit the engine after the secondary's host was powered off, so that the guest continues without it.
+
+        Does nothing if the secondary has responded or the guest was handed over meanwhile. The next engine uses a later
         term, so that a replica on a returning host is never promoted.
         """
         if self._now - last_contact_ns > self.policy.peer_timeout_ns and self.awaits_peer:
@@ -805,11 +815,11 @@ class PrimaryMachine:
     # ------------------------------------------------------------ invalidation, followed by a new session
 
     def _waited(self, reply_ns: int) -> int:
-        """Return how long a client may have waited, whose reply has been buffered for `reply_ns`."""
+        """Return the ns that a client may have waited: `reply_ns` in the output buffer, plus suspensions."""
         return self.flow.waited(self._switchover.waited(reply_ns, self._now), self._now)
 
     def _stall_ns(self, part: InFlightPart | None) -> int:
-        """Return for how long a part has waited for the secondary's ack, or before that has made no progress."""
+        """Return for how long the secondary has delayed a part: the wait for its ack, or the time without progress."""
         return self._now - min(self.flow.progress_ns, part.awaited_ns or self._now) if part else 0
 
     def _check_output_delay(self, waiting_ns: int) -> None:
@@ -854,7 +864,10 @@ class PrimaryMachine:
         self._emit(e.ProbeGuest() if isinstance(pending.request, e.SendInvalidate) else pending.request)
 
     def _send_invalidate(self, *, guest_alive: bool) -> None:
-        """Send the pending INVALIDATE, unless the replica may be the only remaining copy. A later tick probes again."""
+        """Send the pending INVALIDATE if the guest is alive. Otherwise the replica may be the only remaining copy.
+
+        In that case a later tick probes the guest again.
+        """
         pending = self._shutdown or self._invalidation
         assert pending is not None, "the result of ProbeGuest is the next event"
         if self._shutdown:
@@ -895,7 +908,9 @@ class PrimaryMachine:
         self._send_request(handover)
 
     def _dispatch_handed_over(self, event: e.ProtectionEvent, handover: PendingHandover) -> None:
-        """Ignore the events that normally end a session. The secondary may have run the guest and replied to clients,
+        """Process an event in the state `handed-over`, which only the secondary's reply or an override can undo.
+
+        The events that normally end a session are ignored. The secondary may have run the guest and replied to clients,
         so not even a fence allows this host to continue. INVALIDATE and END could destroy the only copy.
         """
         match event:
@@ -1082,8 +1097,10 @@ class PrimaryMachine:
         }
 
     def _check_invariants(self) -> None:
-        """Recover from a bug that has violated the table in states.py: drop the current event's instructions, and start
-        a new session. Output counts as buffered until the secondary reports that it has no replica.
+        """Check the facts that states.py requires of the current state, and recover if a bug has violated one.
+
+        The recovery drops the current event's instructions, and starts a new session. Output counts as buffered until
+        the secondary reports that it has no replica.
         """
         facts = self._facts()
         if (fact := violated_fact(self.state, facts)) is not None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
 PROBE_INTERVAL_NS = 10_000_000_000  # between the parts of a sync that cannot converge; it uses a tenth of the link
-QUEUE_POLL_NS = 50_000_000  # the same for a sync that waits; the default heartbeat wakes the loop that often anyway
+QUEUE_POLL_NS = 50_000_000  # between polls of a queued sync; the default heartbeat wakes the loop that often anyway
 # If the write log is half full and no checkpoint can start within this time, the log is drained without one. The guest
 # may be unable to suspend because its writes wait for space in the log.
 WRITE_LOG_GRACE_NS = 100_000_000
@@ -26,7 +26,7 @@ MAX_FLUSH = 4
 
 
 class StallTimer:
-    """Implements --stall-timeout. Periods in which no progress is possible do not count."""
+    """Detects that replication has made no progress for --stall-timeout, not counting periods when none is possible."""
 
     def __init__(self, now: int, limit_ns: int) -> None:
         self.limit_ns = limit_ns
@@ -65,7 +65,10 @@ class CapturePhase(Enum):
 
 
 class NextEpoch:
-    """The epoch that is being captured. Each capture ends in staged(), overflowed(), suspend_delayed() or failed()."""
+    """Tracks the epoch that is being captured, and decides how and when its next part is captured.
+
+    Report the result of each capture with staged(), overflowed(), suspend_delayed() or failed().
+    """
 
     def __init__(self, policy: PrimaryPolicy, number: int, now: int) -> None:
         self.number = number
@@ -76,7 +79,7 @@ class NextEpoch:
         self.suspend = SuspendRetry()
         self.stall = StallTimer(now, policy.stall_timeout_ns)
         self.starts_resync = False  # the next capture starts a disk resync
-        self.has_resync = False  # the epoch includes one
+        self.has_resync = False  # the epoch includes a disk resync
         self.is_failing = False  # a capture has failed, and none has succeeded since
         self.drained = False  # in the phase DRAIN: all disk writes are staged
         self._policy = policy
@@ -85,11 +88,11 @@ class NextEpoch:
         self._sync_waits = False  # `_not_before` is only the next poll of a sync that waits
         self._after_disks = CapturePhase.PRECOPY  # the phase that follows DISKS
         self._log_full = False  # the write log has been half full since the last part
-        self._flushed: int | None = None  # bytes of writes since that has first delayed this epoch's suspend
+        self._flushed: int | None = None  # bytes of disk writes since a flush first delayed this epoch's suspend
 
     @property
     def is_flushing(self) -> bool:
-        """Whether the guest's disk writes explain why it has not suspended in time."""
+        """Whether the guest is late to suspend because it is still flushing its disk writes, as in a long fsync."""
         return self._flushed is not None and self._flushed <= MAX_FLUSH * self._policy.ram_pages * PAGE_SIZE
 
     @property
@@ -107,7 +110,7 @@ class NextEpoch:
         return min(self.flow.resume_at, max(self.flow.suspend_at, self.suspend.retry_at or 0))
 
     def must_suspend(self, now: int, *, has_arena: bool) -> bool:
-        """See FlowControl.must_suspend(). A guest that has not suspended gets no request before its retry."""
+        """Return whether to throttle the guest now. After a delayed suspend, never before the retry is due."""
         can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
         return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
 
@@ -163,18 +166,21 @@ class NextEpoch:
         self.flow.interrupt()
 
     def skip_to(self, number: int) -> None:
-        """Have the next discard() continue above `number`, which the secondary has already received."""
+        """Raise the epoch number to `number`, the highest that the secondary has seen. discard() then goes above it."""
         self.number = max(self.number, number)
 
     def start_sync(self) -> None:
-        """Resync the disks, if there are any, and then pre-copy memory."""
+        """Start a sync: the next parts resync the disks, if there are any, and then pre-copy memory."""
         self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.PRECOPY
         self.starts_resync = self.has_resync = self._policy.disks
         self._after_disks = CapturePhase.PRECOPY
         self.flow.interrupt()
 
     def disks_full(self, now: int, *, awaits_acks: bool) -> None:
-        """Drain the write log without a checkpoint if the next one is not due soon, or `awaits_acks`."""
+        """Record that the write log is half full. Drain it with parts of disk writes unless a checkpoint is due soon.
+
+        `awaits_acks`: the checkpoint that ends a sync must wait for the acks of earlier parts, so the log is drained.
+        """
         if awaits_acks:  # further writes would always leave a part in flight
             self.flow.write_log_full()
         self._log_full = True
@@ -184,7 +190,10 @@ class NextEpoch:
             self._drain_log(now)
 
     def _flush(self) -> None:
-        """Keep flow control in effect while the guest's writes delay its suspend, except in the middle of a sync."""
+        """Record that the guest's disk writes delay its suspend, and keep flow control in effect, except in mid-sync.
+
+        Flow control is interrupted once the guest has written more than a flush can explain (MAX_FLUSH).
+        """
         self._flushed = self._flushed or 0
         if not self.is_flushing:
             self.flow.interrupt()
@@ -199,7 +208,7 @@ class NextEpoch:
             self._not_before = now
 
     def guest_ended(self, now: int) -> None:
-        """Capture the guest's last disk writes, unless the disk resync is incomplete."""
+        """Switch to capturing the last disk writes of a guest that has ended, unless the disk resync is incomplete."""
         draining = self.phase is CapturePhase.DISKS and self._after_disks is CapturePhase.CHECKPOINT  # disks_full()
         if draining or self.phase in (CapturePhase.PRECOPY, CapturePhase.CHECKPOINT):
             self.phase = CapturePhase.DRAIN
@@ -274,7 +283,7 @@ class NextEpoch:
         self.phase = CapturePhase.PRECOPY
 
     def failed(self, event: e.StageFailed, now: int) -> None:
-        """Retry a failed capture after at least one interval."""
+        """Record a failed capture, and schedule its retry after at least one interval."""
         self.is_failing = True
         self.scheduler.failed(now, event.pause_ns)
         self.flow.interrupt()
@@ -285,7 +294,10 @@ class NextEpoch:
                 self._drain_log(now)
 
     def suspend_delayed(self, event: e.SuspendDelayed, now: int, *, buffering: bool) -> None:
-        """Schedule the retry. --stall-timeout does not apply until then: work in the guest must not end the engine."""
+        """Record that the guest has refused to suspend or is late, and schedule the retry of the checkpoint.
+
+        --stall-timeout does not apply until the retry, because work in the guest must not end the engine.
+        """
         self.scheduler.failed(now)
         if event.state is SuspendState.RUNNING and not self.is_flushing:  # frozen tasks add nothing to the backlog
             self.flow.interrupt()

@@ -1,4 +1,4 @@
-"""Enforces --max-output-delay. Pure; times are nanoseconds."""
+"""Enforces --max-output-delay, the limit on a client's wait for buffered output. Pure; times are nanoseconds."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ INVALIDATE_FRACTION = 0.9  # of the limit, at which INVALIDATE is sent; the outp
 BACKOFF_RESET_NS = 60_000_000_000  # the backoff is reset once the guest has been protected for this long
 BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubles with each further time
 MAX_BACKOFF_NS = 960_000_000_000
-REPLY_DELAYS = 4  # of heartbeats, for the reply to INVALIDATE; a starved secondary has taken that long
+REPLY_DELAYS = 4  # heartbeat delays allowed for the reply to INVALIDATE; a starved secondary has taken that long
 NEW_TERM_TIMEOUTS = 1.5  # peer timeouts, after which a cluster's agent has released the output without that reply
-MAX_REPLY_FRACTION = 0.6  # of the limit, for either; the rest must suffice for an epoch
+MAX_REPLY_FRACTION = 0.6  # of the limit: the most that is reserved for that reply; the rest must suffice for an epoch
 
 
 def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int | None = None) -> int:
-    """Return how much earlier INVALIDATE is sent to a secondary whose heartbeats have this delay.
+    """Return the expected time for the secondary to confirm INVALIDATE, which is therefore sent that much earlier.
 
-    `stall_ns`: in a cluster, how long the standby takes for an ack. Its reply waits for a durable write too, but the
-    owner waits for only one peer timeout, and then begins a new term.
+    `delay_ns`: how late its replies to heartbeats are. `stall_ns`: in a cluster, how long the standby takes for an ack.
+    Its reply waits for a durable write too, but the owner waits for only one peer timeout, and then begins a new term.
     """
     needed_ns: float = REPLY_DELAYS * delay_ns
     if stall_ns is not None:
@@ -54,7 +54,10 @@ class OutputDelayLimit:
         return self._postponed_ns is not None and now - self._postponed_ns <= RECONNECT_GRACE_NS
 
     def is_exceeded(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int) -> bool:
-        """`waiting_ns`: the longest wait of a client so far. `limit_ns`: --max-output-delay; 0: unlimited."""
+        """Return whether a client has waited for so long that the replica must be invalidated to release the output.
+
+        `waiting_ns`: the longest wait of a client so far. `limit_ns`: --max-output-delay; 0: unlimited.
+        """
         is_late = waiting_ns > max(INVALIDATE_FRACTION * limit_ns, MIN_INTERVALS * interval_ns)
         return bool(limit_ns) and is_late and not self.is_postponed(now)
 

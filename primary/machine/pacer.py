@@ -15,7 +15,7 @@ class Pacer:
     """
 
     def __init__(self, period_ns: int, batch: int = 1) -> None:
-        """`batch`: the most units that one call returns."""
+        """One unit of work becomes due every `period_ns`. `batch`: the most units that one take() returns."""
         self._period_ns = period_ns
         self._batch = batch
         # Older work is dropped. It could no longer yield, and would run in a burst after each outage.

@@ -66,12 +66,12 @@ class PrimaryPolicy:
 
     @property
     def buffered_suspend_timeout_ns(self) -> int | None:
-        """The limit on a suspend while output is buffered. None: only --suspend-timeout applies."""
+        """How long a checkpoint waits for the guest to suspend while output is buffered. None: --suspend-timeout."""
         return round(self.max_output_delay_ns * SUSPEND_FRACTION) or None
 
     @property
     def delay_limit_ns(self) -> float:
-        """--max-output-delay, with its lower bound. Infinite if there is no limit."""
+        """The effective --max-output-delay, which is at least MIN_INTERVALS intervals. Infinite if it is unlimited."""
         return max(self.max_output_delay_ns, MIN_INTERVALS * self.interval.ns) if self.max_output_delay_ns else math.inf
 
     @property
@@ -97,10 +97,10 @@ class PrimaryPolicy:
         return max(shortest_ns, self.ack_timeout_ns) if buffering else min(shortest_ns, self.suspension_limit_ns)
 
     def changed_to(self, new: PrimaryPolicy, now: int) -> PrimaryPolicy:
-        """Return the policy after a reload. Each shortened limit applies once it has elapsed since `now`: see at().
+        """Return the `new` policy of a reload, in which each shortened time limit is deferred by its own length.
 
-        A wait that began earlier may already exceed it, for example under a longer interval or rarer heartbeats. The
-        reload itself would then end the protection.
+        at() applies such a limit later. A wait that began before the reload may already exceed it, for example under a
+        longer interval or rarer heartbeats. The reload itself would then end the protection.
         """
         old = self._time_limits()
         shortened = {field: ns for field, ns in new._time_limits().items() if 0 < ns < (old[field] or math.inf)}
@@ -159,8 +159,10 @@ def primary_policy(options: PrimaryOptions, domain: Domain, sizes: Sizes) -> Pri
 
 
 def interval_policy(options: PrimaryOptions, *, buffers_output: bool = True) -> IntervalPolicy:
-    """Unbuffered output starts no checkpoint, and a failover loses what clients have seen. So without `buffers_output`
-    the interval is fixed.
+    """Return the scheduler's policy for these options: a fixed interval, or checkpoints that output starts.
+
+    Without `buffers_output` the interval is fixed, because unbuffered output starts no checkpoint, and a failover loses
+    what clients have seen.
     """
     # The interval stays below the ack and stall timeouts, because an ack and progress each take an epoch.
     longest = min(options.effective_max_interval, options.ack_timeout, options.stall_timeout // 2)

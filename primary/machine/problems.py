@@ -233,7 +233,10 @@ SUSPEND_TIMEOUT = Problem(
 
 
 def too_slow(rate: int, factor: float, bottleneck: Bottleneck) -> Problem:
-    """`rate`: bytes/s on the link. `factor`: how many times more the guest needs."""
+    """Return the problem of a guest that writes too fast to be protected within --max-output-delay.
+
+    `rate`: the bytes/s that it gets on the link. `factor`: how many times more it needs.
+    """
     remedy = "use a faster link" if bottleneck is Bottleneck.LINK else "check the secondary's CPU load and disks"
     return Problem(
         "replication-too-slow",
@@ -310,7 +313,10 @@ def switchover_failed(cause: Problem) -> Problem:
 
 
 def handed_over(epoch: int, fault: Fault | None = None, delay: Problem | None = None) -> Problem:
-    """`fault`: the cause of a yield. `delay`: why the secondary does not run the guest yet."""
+    """Return the reason for the state `handed-over`: the guest is paused until the secondary starts it.
+
+    `fault`: the cause of a yield. `delay`: why the secondary does not run the guest yet.
+    """
     problem = Problem(
         "handed-over",
         f"The guest is paused here at epoch {epoch}, and waits for the secondary to start it.{_unfit(fault)}",
@@ -320,7 +326,10 @@ def handed_over(epoch: int, fault: Fault | None = None, delay: Problem | None = 
 
 
 def switched_over(pause_ns: int | None, fault: Fault | None = None) -> Problem:
-    """`pause_ns`: from the last checkpoint to the secondary's reply; None: an earlier engine took that checkpoint."""
+    """Return the reason for the engine's exit after a completed switchover. `fault`: the cause of a yield.
+
+    `pause_ns`: from the last checkpoint to the secondary's reply; None: an earlier engine took that checkpoint.
+    """
     pause = "" if pause_ns is None else f" It was paused for {pause_ns / 1e6:.0f} ms."
     return Problem("switched-over", f"The guest now runs on the secondary's host.{pause}{_unfit(fault)}")
 

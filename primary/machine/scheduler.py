@@ -55,7 +55,7 @@ BURST_EPOCHS = 3
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """--interval TIME."""
+    """The scheduling policy of --interval TIME: a checkpoint starts every `ns`."""
 
     ns: int
     colo_ns: int = DEFAULT_MAX_INTERVAL["colo"]  # the longest interval while COLO is in effect
@@ -68,7 +68,7 @@ class Fixed:
 
 @dataclass(frozen=True, slots=True)
 class OutputDriven:
-    """The default: output starts the checkpoints."""
+    """The default scheduling policy: a checkpoint starts when the guest's output waits for one."""
 
     overhead: float = DEFAULT_MAX_OVERHEAD  # the budget of all guests on the host; 1.0 is one CPU
     idle_ns: int = DEFAULT_MAX_INTERVAL["remus"]  # the longest interval of a guest without output
@@ -103,13 +103,13 @@ class Scheduler:
         self.policy = policy
         self.next_start = now
         self.overdue_since: int | None = None  # since when a checkpoint has been due that could not be taken
-        self.early = dict.fromkeys(Trigger, 0)  # how often each has advanced a checkpoint
+        self.early = dict.fromkeys(Trigger, 0)  # how often each trigger has advanced a checkpoint
         self.share: float | None = None  # this guest's part of --max-overhead; None: the interval is fixed
         self.spent_ns = 0  # the total cost of the checkpoints that output has waited for
         self._neighbours: Sequence[float] = ()
         self._in_colo = False
         self._fastest_ack_ns = NEVER  # the fixed cost of an epoch
-        self._ack_ns = 0  # the last one
+        self._ack_ns = 0  # how long the last ack has taken
         self._output_since = self._output_until = now - MAX_GAP_NS  # the last period in which output has waited
         # The last attempt:
         self._started = now
@@ -140,11 +140,14 @@ class Scheduler:
 
     @property
     def interval_ns(self) -> int:
-        """The present interval, unless output, a trigger or a full window ends it."""
+        """The present time between two checkpoints, unless output, a trigger or a full window starts one earlier."""
         return self.policy.colo_ns if self._in_colo else self.policy.idle_ns
 
     def has_clients(self, now: int) -> bool:
-        """Return whether epochs have to be short: if output is sustained, and whenever it is not watched."""
+        """Return whether the guest is assumed to serve clients, so that its epochs have to be short.
+
+        That is so if its output is sustained, and always with --interval or in COLO, where the output is not watched.
+        """
         if self.share is None or self._in_colo:
             return True
         until = now if self.output_waiting else self._output_until
@@ -162,7 +165,7 @@ class Scheduler:
 
     @property
     def limit(self) -> LatencyLimit:
-        """What determines the latency at present."""
+        """What determines the latency of the guest's output at present, such as the pause or the budget."""
         if self._in_colo:
             return LatencyLimit.COMPARISON
         if 2 * self._pause_ns > self.policy.ns:
@@ -185,7 +188,11 @@ class Scheduler:
         self.share = fair_share(self.policy.overhead, neighbours) if isinstance(self.policy, OutputDriven) else None
 
     def colo_changed(self, now: int, *, active: bool) -> None:
-        """The start of COLO drops the next checkpoint of Remus, because that would make the secondary VM start over."""
+        """Record that COLO has come into effect or has ended, and reschedule the next checkpoint.
+
+        The start of COLO cancels the checkpoint that waiting output has requested, because it would roll the secondary
+        VM back.
+        """
         self._in_colo = active
         if active:
             self._first_output = NEVER
@@ -220,21 +227,21 @@ class Scheduler:
         self._plan(now)
 
     def precopied(self, now: int) -> None:
-        """Record the end of pre-copy. Its checkpoint restores protection, and so waits for no idle interval."""
+        """Record the end of pre-copy, and request the checkpoint that restores protection within the base interval."""
         self._requested = min(
             self._requested, max(self._interval_start + self.policy.ns, self._not_before, self._retry)
         )
         self._plan(now)
 
     def blocked(self, now: int) -> None:
-        """Record that no arena is free for a checkpoint."""
+        """Record that no arena is free, so that a checkpoint that is due counts as overdue."""
         if now >= self.next_start:
             self._overdue(self.next_start)
 
     # ------------------------------------------------------------ an attempt
 
     def start(self, now: int) -> None:
-        """Record the start of an attempt, and schedule the next one."""
+        """Record that an attempt at a checkpoint starts, and schedule the next one."""
         base = self.policy.ns
         self._has_output = self._first_output != NEVER
         self.early[Trigger.OUTPUT_WAITS] += self._has_output and now < self._interval_start + self.interval_ns
@@ -293,7 +300,7 @@ class Scheduler:
         self.request(Trigger.TOO_LARGE, now)
 
     def failed(self, now: int, pause_ns: int = 0) -> None:
-        """Retry after `policy.ns`. The failed attempt has suspended the guest for `pause_ns`."""
+        """Record a failed checkpoint that has suspended the guest for `pause_ns`, and retry after the base interval."""
         self._overdue(now)
         self._requested = NEVER
         self._not_before = now + pause_ns
@@ -303,8 +310,10 @@ class Scheduler:
     # ------------------------------------------------------------ the decision
 
     def _compensate(self, pause_ns: int, now: int) -> None:
-        """Let the guest run for as long as it was paused. That doubles the wait of its clients, so an isolated stall is
-        exempt: one that follows at least twice its length without a stall.
+        """Delay the next checkpoint, so that the guest runs for as long as it was just paused.
+
+        That doubles the wait of its clients, so an isolated stall is exempt: a pause above STALL_NS that follows at
+        least twice its length without another such pause.
         """
         self._run_ns = pause_ns
         if pause_ns > STALL_NS:

@@ -34,25 +34,25 @@ class Sizes(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """A guest's entry in the table of its host."""
+    """A guest's entry in its host's table of buffer memory: the pages that it wants, and those that it has reserved."""
 
     wanted: int
     reserved: int  # its buffers take at most this much until its next entry
 
 
 def budget_of(option: int | None, host_bytes: int) -> int:
-    """Return the budget of a host's guests. `option`: --buffer-memory. `host_bytes`: the memory of dom0."""
+    """Return the pages that the buffers of all guests may take. `option`: --buffer-memory; `host_bytes`: dom0's RAM."""
     return (option or max(host_bytes // HOST_DIVISOR, LEAST_ARENAS * MIN_ARENA * PAGE_SIZE)) // PAGE_SIZE
 
 
 def least_sizes(budget: int, nr_pfns: int) -> Sizes:
-    """Return the sizes that a guest starts with, and keeps whatever its neighbours use."""
+    """Return the smallest sizes of a guest's buffers, which it starts with and keeps whatever the other guests use."""
     arena = min(MIN_ARENA, budget // LEAST_ARENAS, nr_pfns)
     return Sizes(arena, CACHED_ARENAS * arena)
 
 
 class Sizing:
-    """Follows the working set of one guest, within what BudgetShare grants it."""
+    """Sizes one guest's arenas and delta cache to follow its working set, within what BudgetShare grants it."""
 
     def __init__(self, budget: int, nr_pfns: int) -> None:
         self.budget = budget
@@ -64,14 +64,17 @@ class Sizing:
         self._nr_pfns, self._arena_limit = nr_pfns, self.most.arena
 
     def limit_arena(self, pages: int) -> None:
-        """Record the largest arena whose parts the secondary accepts. It applies at once."""
+        """Limit the arenas to `pages`, the largest size whose parts the secondary accepts. This applies at once."""
         self._arena_limit = max(min(pages, self.most.arena), self.least.arena)
         self.sizes, self.wanted = (
             each._replace(arena=min(each.arena, self._arena_limit)) for each in (self.sizes, self.wanted)
         )
 
     def measured(self, working_set: int, longest_epoch: int) -> None:
-        """`longest_epoch`: the most pages that an arena is useful for, at the present rate of replication."""
+        """Update the `wanted` sizes of the buffers from the guest's measured `working_set`, in pages.
+
+        `longest_epoch`: the most pages that an arena is useful for, at the present rate of replication.
+        """
         cache = min(round(HEADROOM * working_set), self._nr_pfns)
         arena = min(cache, max(longest_epoch, self.wanted.arena), self._arena_limit)  # one slow epoch shrinks nothing
         self.needed = Sizes(arena, cache).total
@@ -81,7 +84,7 @@ class Sizing:
         )
 
     def step(self, granted: int) -> Sizes:
-        """Move `sizes` toward what fits into `granted`, and return them. Their total grows only within that."""
+        """Move the buffers' `sizes` one step toward `wanted`, and return them. They grow only within `granted`."""
         granted, (arena, cache) = max(granted, self.least.total), self.sizes
         # The cache may take half, because an uncached page is sent whole.
         arena_goal = min(self.wanted.arena, (granted - min(self.wanted.cache, granted // 2)) // CHECKPOINT_BUFFERS)
@@ -98,8 +101,10 @@ def _follow(before: int, needed: int, least: int, most: int) -> int:
 
 
 class BudgetShare:
-    """Divides the budget max-min fairly. In each round a guest publishes claim(), then reads the entries of the others,
-    and passes them to grant(). Of two guests that grow at once, the later one thus always reads the other's claim.
+    """Computes one guest's max-min fair share of the host's budget for buffers, in pages.
+
+    In each round a guest publishes claim(), then reads the entries of the others, and passes them to grant(). Of two
+    guests that grow at once, the later one thus always reads the other's claim.
     """
 
     def __init__(self, budget: int, host_pages: int) -> None:
@@ -111,13 +116,18 @@ class BudgetShare:
         self._claim, self._held = Claim(0, 0), 0
 
     def claim(self, wanted: int, held: int) -> Claim:
-        """`held`: the present size of the guest's buffers, which may still grow to the last grant."""
+        """Return the guest's entry for the host's table: the pages that it wants, and those that it reserves.
+
+        `held`: the present size of the guest's buffers, which may still grow to the last grant.
+        """
         self._claim, self._held = Claim(wanted, max(held, self.granted, min(wanted, self._share))), held
         return self._claim
 
     def grant(self, others: Sequence[Claim], available: int, resident: int) -> None:
-        """Set `granted`. `available`: the memory that dom0 has left. `resident`: the most that the buffers have taken
-        from it; the rest of their capacity still counts as available.
+        """Set `granted`, the pages that the guest's buffers may take, from the claims of the `others`.
+
+        `available`: the memory that dom0 has left. `resident`: the most that the buffers have taken from dom0; the rest
+        of their capacity still counts as available.
         """
         self._share = int(fair_share(self._budget, [each.wanted for each in others]))
         unreserved = self._budget - sum(each.reserved for each in others)

@@ -47,7 +47,7 @@ class OutputCommit:
     """
 
     def __init__(self, *, buffering: bool, replicated: bool) -> None:
-        """Both arguments describe what an earlier engine has left."""
+        """`buffering`: an earlier engine has left the output buffered. `replicated`: it may have left a replica."""
         self.buffering = buffering  # set by the first checkpoint that closes an output epoch, cleared by unplug()
         # A secondary may have a replica to fail over to. Set when an epoch is staged, because its ack may be lost.
         self.replicated = replicated or buffering

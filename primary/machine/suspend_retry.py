@@ -30,7 +30,10 @@ MAX_BACKOFF_NS = 30_000_000_000
 
 
 class SuspendRetry:
-    """Call delayed() with each SuspendDelayed, and finished() after any other result of a checkpoint."""
+    """Schedules the retry of a checkpoint for which the guest has refused to suspend, or is late.
+
+    Call delayed() with each SuspendDelayed, and finished() after any other result of a checkpoint.
+    """
 
     def __init__(self) -> None:
         self.retry_at: int | None = None  # overrides the scheduler, so that no trigger shortens the guest's run time
@@ -40,8 +43,10 @@ class SuspendRetry:
         self._late_ns = 0  # how long the guest has taken to suspend late for the current checkpoint
 
     def delayed(self, event: SuspendDelayed, now: int, *, buffering: bool, flushing: bool = False) -> int:
-        """Set and return `retry_at`. `buffering`: the guest's output waits for the checkpoint. `flushing`: a task is in
-        a long fsync. Another may follow at once, so a request should be pending when it ends.
+        """Record a delayed suspend, and set and return `retry_at`, the time of the next attempt.
+
+        `buffering`: the guest's output waits for the checkpoint. `flushing`: a task is in a long fsync. Another fsync
+        may follow at once, so a suspend request should be pending when this one ends.
         """
         requested_ns = now - event.waited_ns if event.waited_ns or self._requested_ns is None else self._requested_ns
         stalled_ns, self._requested_ns = now - requested_ns, None
@@ -60,13 +65,13 @@ class SuspendRetry:
         return self.retry_at
 
     def finished(self) -> int:
-        """Return control to the scheduler. Return the time to add to the checkpoint's pause."""
+        """End the retries. Return the ns by which the guest has suspended late, which count as part of the pause."""
         added_ns, self._late_ns = self._late_ns, 0
         self.retry_at = self.problem = self._requested_ns = self._first_refusal_ns = None
         return added_ns
 
     def _refused(self, stalled_ns: int, now: int, *, buffering: bool) -> int:
-        """Record a refusal, and return how long the guest runs: as a rule, for as long as it was stalled."""
+        """Record a refusal to suspend. Return the ns until the retry: as a rule, as long as the guest was stalled."""
         run_ns = max(stalled_ns, MIN_RUN_NS)
         if self._first_refusal_ns is None:
             self._first_refusal_ns = now

@@ -53,11 +53,11 @@ class PendingHandover:
 
 
 class Switchover:
-    """Runs one switchover or yield at a time, for as long as it can be cancelled without the secondary's consent."""
+    """Runs one switchover or yield at a time, from its start until the handover is stored and cannot be cancelled."""
 
     def __init__(self, yields: YieldPolicy, emit: Callable[[e.Instruction], None]) -> None:
         """`emit` adds an instruction to the state machine's result."""
-        self.problem: Problem | None = None  # why the last one has failed
+        self.problem: Problem | None = None  # why the last switchover has failed
         self._yields = yields
         self._emit = emit
         self._colo_in_use = False
@@ -68,7 +68,7 @@ class Switchover:
         self._last_checkpoint = True  # False: the secondary continues from what it has acked, as in a failover
         self._sent_ns = 0  # when the request was last sent
         self._stopped_ns = 0  # from SENDING on: when the guest was stopped
-        self._cancelled = (NEVER, NEVER)  # when the last cancelled one has stopped and resumed the guest
+        self._cancelled = (NEVER, NEVER)  # when the last cancelled switchover has stopped and resumed the guest
 
     @property
     def is_pending(self) -> bool:
@@ -80,7 +80,7 @@ class Switchover:
 
     @property
     def awaits_checkpoint(self) -> bool:
-        """Whether the next checkpoint is the last one."""
+        """Whether the next checkpoint is the last one before the handover."""
         return self._last_checkpoint and self._step is SwitchoverStep.CAPTURING
 
     @property
@@ -89,11 +89,11 @@ class Switchover:
 
     @property
     def ends_capture(self) -> bool:
-        """Whether no further part may be captured."""
+        """Whether the switchover has advanced so far that no further part may be captured."""
         return self._step is not None and self._step is not SwitchoverStep.PREPARING and not self.awaits_checkpoint
 
     def colo_changed(self, *, in_use: bool) -> None:
-        """See ColoUseChanged."""
+        """Record whether COLO is in use. A switchover with a last checkpoint waits until it no longer is."""
         self._colo_in_use = in_use
 
     def request(self, state: PrimaryState, now: int, *, urgent: bool) -> None:
@@ -106,9 +106,10 @@ class Switchover:
             self.report_failure(problems.not_protected(state), now)
 
     def advance(self, epoch: int | None, in_flight: int, now: int, *, keeps_replica: bool) -> None:
-        """Start or cancel a yield, and complete any switchover that takes no last checkpoint. Call this after each
-        event while one is pending, or this host has a fault. `epoch`: from which the secondary could continue the
-        guest, once no part is `in_flight`.
+        """Start or cancel a yield, and issue the handover of any switchover that takes no last checkpoint.
+
+        Call this after each event while a switchover is pending, or this host has a fault. `epoch`: the epoch from
+        which the secondary could continue the guest, once no part is `in_flight`.
         """
         due = self._yields.fault if epoch and not self._yields.obstacle(now, has_replica=True) else None
         if not self.is_pending:
@@ -125,7 +126,7 @@ class Switchover:
                 self._emit(e.StoreHandover(epoch, self._fault))
 
     def waited(self, reply_ns: int, now: int) -> int:
-        """Like FlowControl.waited(), for the time in which a switchover has kept the guest stopped."""
+        """Return the ns that a client may have waited: `reply_ns` in the output buffer, plus a switchover's pause."""
         if self.guest_stopped:
             return max(reply_ns, now - self._stopped_ns)
         start, end = self._cancelled
@@ -141,7 +142,10 @@ class Switchover:
             self._send_request(now)
 
     def answered(self, problem: Problem | None, timeout_ns: int, now: int) -> None:
-        """Take the secondary's reply. `timeout_ns`: for the next step."""
+        """Process the reply to SWITCHOVER_REQUEST: continue the switchover, or cancel it because of `problem`.
+
+        `timeout_ns` is the time limit of the next step.
+        """
         if self._step is not SwitchoverStep.PREPARING:
             return
         must_move = self._is_urgent or self._yields.cannot_serve
@@ -151,17 +155,17 @@ class Switchover:
             self._step, self._deadline = SwitchoverStep.CAPTURING, now + timeout_ns
 
     def staged(self, pause_ns: int, policy: PrimaryPolicy, now: int) -> None:
-        """Record the last checkpoint."""
+        """Record that the last checkpoint is staged. The guest stays suspended while the switchover awaits its ack."""
         self._step, self._stopped_ns = SwitchoverStep.SENDING, now - pause_ns
         self.progressed(policy.ack_timeout_ns, now)
 
     def progressed(self, timeout_ns: int, now: int) -> None:
-        """Restart the timeout of the last epoch, which takes as long as the guest's writes require."""
+        """Restart the last epoch's timeout after progress, because a large epoch may take longer than the timeout."""
         if self._step in (SwitchoverStep.CAPTURING, SwitchoverStep.SENDING):
             self._deadline = now + timeout_ns
 
     def acked(self, epoch: int) -> None:
-        """Record the ack of any epoch. The last one is the only one in flight."""
+        """Record the ack of an epoch. If the last epoch was in flight, this is its ack, and StoreHandover is issued."""
         if self._step is SwitchoverStep.SENDING:
             self._step = SwitchoverStep.STORING
             self._emit(e.StoreHandover(epoch))
@@ -193,8 +197,10 @@ class Switchover:
         self._send_request(now)
 
     def _send_request(self, now: int) -> None:
-        """COLO ends before a last checkpoint. Otherwise the guest would stay suspended while a long epoch is sent, and
-        while the secondary replaces its VM by a new domain.
+        """Send SWITCHOVER_REQUEST, unless COLO has to end first because a last checkpoint follows.
+
+        Otherwise the guest would stay suspended while a long epoch is sent, and while the secondary replaces its VM by
+        a new domain.
         """
         self._sent_ns = now
         if not (self._last_checkpoint and self._colo_in_use):

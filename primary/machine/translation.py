@@ -40,7 +40,7 @@ def to_event(message: messages.Message) -> e.PrimaryEvent | None:
 
 
 def hello_acked(message: messages.HelloAck, *, same_process: bool) -> e.HelloAcked:
-    """Return the event for HELLO_ACK. `same_process`: its sender has also sent the previous one."""
+    """Return the event for HELLO_ACK. `same_process`: the same secondary process has sent the previous HELLO_ACK."""
     return e.HelloAcked(
         same_process=same_process,
         has_image=message.has_image,
@@ -66,7 +66,7 @@ def to_message(request: e.Request, uuid: str) -> messages.FromPrimary:
 
 
 def final_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | messages.End:
-    """Return the message that ends the replica."""
+    """Return the INVALIDATE or END message for an instruction that ends the replica."""
     if isinstance(request, e.SendEnd):
         return messages.End(request.reason, request.disks)
     if request.reason.code == RefusalCode.SPLIT_BRAIN:

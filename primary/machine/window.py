@@ -32,7 +32,7 @@ MIN_SAMPLE_BYTES: Final = 2 << 20  # the time of a smaller part is mostly fixed 
 SLOW_SAMPLE_NS: Final = 250_000_000  # unless it takes this long in a sync, where a mistake throttles no guest
 INITIAL_NS_PER_BYTE: Final = 8.0  # 1 Gb/s
 LINK_HALF_LIFE_NS: Final = 2_000_000_000  # of the measurement of `link_rate`; two parts of a sync
-# The capture and transfer of an epoch while the guest has no clients. The next one waits for up to two such epochs.
+# The capture and transfer of an epoch while the guest has no clients. The next client waits for up to two such epochs.
 LONG_TRANSFER_NS: Final = 200_000_000
 # An arena holds this many such epochs. The rate varies, and a guest that overflows it is sent in much slower parts.
 USEFUL_WINDOWS: Final = 3
@@ -48,7 +48,10 @@ class Part(NamedTuple):
 
 
 class Window:
-    """Follows the parts in flight. Call queued(), and later completed(), for each of them in order."""
+    """Measures the speed of replication, and derives the window: the bytes that one epoch should have at most.
+
+    Call queued() for each part, and later completed() for each in the same order.
+    """
 
     def __init__(self, policy: PrimaryPolicy) -> None:
         self.ns_per_byte = self._whole_ns_per_byte = INITIAL_NS_PER_BYTE
@@ -74,7 +77,7 @@ class Window:
         self.nbytes = round(min(in_time, self._most_bytes, MAX_WINDOW_FILL * policy.checkpoint_bytes))
 
     def set_clients(self, *, has_clients: bool) -> None:
-        """See Scheduler.has_clients()."""
+        """Record whether the guest has clients, and resize the window. Without clients, epochs may be longer."""
         if has_clients != self.has_clients:
             self.has_clients = has_clients
             self.reconfigure(self._policy)
@@ -86,13 +89,13 @@ class Window:
 
     @property
     def sync_part_bytes(self) -> int:
-        """The limit of a part while the guest is not throttled."""
+        """The most bytes in one part of a sync while the guest is not throttled."""
         part_ns = min(SYNC_PART_NS, MAX_DELAY_SHARE * self.limit_ns)
         return round(min(self._slow_start, max(part_ns / self.ns_per_byte, MIN_PART_BYTES)))
 
     @property
     def useful_arena_pages(self) -> int:
-        """The size beyond which a larger arena would not lengthen any epoch."""
+        """The arena size in pages beyond which a larger arena would not lengthen any epoch."""
         in_time = self._bytes_in(USEFUL_WINDOWS * max(self.target_ns, LONG_TRANSFER_NS))
         return round(min(in_time, 2 * self._most_bytes) / PAGE_SIZE)
 
@@ -105,7 +108,7 @@ class Window:
         return ns / (self._pause_ns_per_byte + self.ns_per_byte)
 
     def captured(self, nbytes: int, ns: int) -> None:
-        """Record how long a checkpoint has taken to examine its pages. That applies from the next ack."""
+        """Record that a checkpoint has taken `ns` to examine `nbytes` of pages. The window changes at the next ack."""
         if nbytes >= MIN_WINDOW_BYTES:
             self._pause_ns_per_byte = (self._pause_ns_per_byte + ns / nbytes) / 2
 
@@ -126,11 +129,11 @@ class Window:
             self._link_bytes, self._link_ns = decay * self._link_bytes + nbytes, decay * self._link_ns + ns
 
     def reconnected(self, now: int) -> None:
-        """Keep an outage out of the measured rate."""
+        """Restart the timing of the parts in flight after a reconnect, so that the outage does not lower the rate."""
         self._started, self.blocked_ns = now, 0
 
     def completed(self, delivered: int, now: int, *, in_sync: bool = False) -> None:
-        """Record the ack of the oldest part, whose last frame has arrived at the time `delivered`."""
+        """Record the ack of the oldest part, and update the speed and the window. `delivered`: when it had arrived."""
         (nbytes, is_uncached), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
         self._slow_start = max(self._slow_start, SLOW_START_FACTOR * nbytes)
@@ -152,8 +155,10 @@ class Window:
             self.reconfigure(self._policy)
 
     def weighted(self, writes: int) -> int:
-        """Return how much of the window these bytes of disk writes fill. An ack waits only for the secondary's journal,
-        so its time does not show how slow the volumes are.
+        """Return the bytes of the window that `writes` bytes of disk writes count for.
+
+        They count for more than their size if the secondary's volumes are slow (`disk_limit`). The measured speed does
+        not show that, because an ack waits only for the secondary's journal.
         """
         return writes * self.nbytes // min(self.disk_limit or self.nbytes, self.nbytes)
 
@@ -162,7 +167,7 @@ class Window:
         return round(nbytes * self.ns_per_byte) + self.round_trip_ns
 
     def oldest_ns(self, now: int) -> int:
-        """Return how long the oldest part in flight takes: as expected, or as it already has. 0: there is none."""
+        """Return the oldest part's expected time until its ack, or its elapsed time if longer. 0: none is in flight."""
         return max(self.transfer_ns(self.parts[0].nbytes), now - self._started) if self.parts else 0
 
     @property

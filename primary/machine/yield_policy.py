@@ -26,10 +26,13 @@ LAST_RETRY_NS: Final = 60_000_000_000
 
 
 class YieldPolicy:
-    """Keeps the evidence about both hosts. Call update() after each event. No decision here affects safety."""
+    """Decides from the fitness of both hosts whether the guest must be moved to its standby.
+
+    Call update() after each event. No decision here affects safety.
+    """
 
     def __init__(self, policy: PrimaryPolicy, last: LastYield | None) -> None:
-        """`last`: the yield that has brought the guest here since this host's boot."""
+        """`last`: the yield that has brought the guest to this host since its boot, if any. It starts the hold-down."""
         self.fitness_changed(NO_EVIDENCE, NO_EVIDENCE)
         self._storage_waiting = False  # as in Tick and GuestEnded
         self._peer_responds = False  # as in Tick
@@ -48,7 +51,10 @@ class YieldPolicy:
 
     @property
     def fault(self) -> Fault | None:
-        """Why the guest should leave this host. A yield loses nothing, so a stall needs no diagnosis."""
+        """The fault of this host for which the guest should move to its standby. None: there is none.
+
+        A mere stall of the storage or the device model counts too, because a yield loses nothing.
+        """
         past = self.damage or self._resync_fault
         if past:
             return Fault(Resource.STORAGE, past)
@@ -67,12 +73,15 @@ class YieldPolicy:
 
     @property
     def replica_is_better(self) -> bool:
-        """Whether a replica, if one exists, must be kept at the cost of blocked output."""
+        """Whether this host's storage or device model has failed, so a replica is kept even if output is blocked."""
         return (self.storage_failed or self.device_model_lost) and self._replica_is_sound
 
     @property
     def replica_may_be_better(self) -> bool:
-        """The same until it is known whether either has hung, which takes longer than --max-output-delay."""
+        """Whether this host's storage or device model has failed or is stalled, so that a replica is kept for now.
+
+        Confirming that a stall is a hang takes longer than --max-output-delay.
+        """
         is_suspect = self.storage_suspect or self.device_model_lost or self._device_model_stall is not None
         return is_suspect and self._replica_is_sound
 
@@ -82,12 +91,16 @@ class YieldPolicy:
 
     @property
     def _replica_is_sound(self) -> bool:
-        """If the storage of both hosts is down, no client is served in any case, and the standby's may return first."""
+        """Whether the replica is worth keeping: no --unsafe option is set, and the standby's storage has not failed.
+
+        It is also worth keeping if the storage of both hosts is down: no client is served in any case, and the
+        standby's may return first.
+        """
         is_down_here = self._own_storage_failed or self._storage_waiting
         return self._policy.lossless_failover and (is_down_here or not self.peer.storage.failed)
 
     def has_storage_recovered(self, fault: Fault | None) -> bool:
-        """Return whether `fault` is one of this host's storage, which is known to work again."""
+        """Return whether `fault` is a fault of this host's storage, and that storage is known to work again."""
         works = self.own.storage.ok and not self._storage_waiting
         return works and fault is not None and fault.resource is Resource.STORAGE
 
@@ -98,17 +111,23 @@ class YieldPolicy:
         self.own, self.peer = own, peer
         # Each event reads these several times.
         self._own_fault, self._own_ok, self._own_storage_failed = own.fault, own.ok, own.storage.failed
-        self.device_model_lost = own.device_model.failed  # like `damage`, it never ends
+        self.device_model_lost = own.device_model.failed  # like `damage`, this fault never ends
         if own.device_model.problem and self.device_model_lost and not own.storage.failed:
             self._own_fault = Fault(Resource.DEVICE_MODEL, own.device_model.problem)  # the others can wait
 
     def storage_polled(self, *, waiting: bool, peer_responds: bool = False) -> None:
-        """Record whether requests to a volume of this host make no progress. `peer_responds`: see Tick."""
+        """Record whether requests to a volume of this host make no progress (`waiting`).
+
+        `peer_responds`: the standby's storage responds. Only then does the wait count as a fault.
+        """
         self._storage_waiting, self._peer_responds = waiting, peer_responds
         self._stall = Fault(Resource.STORAGE, problems.STORAGE_STALLED) if waiting and peer_responds else None
 
     def device_model_polled(self, *, waiting: bool) -> None:
-        """Record Tick.device_model_waiting, after storage_polled(). A hung volume also blocks the device model."""
+        """Record whether the device model keeps the guest from suspending. Call this after storage_polled().
+
+        It is no fault of the device model while the storage is suspect, because a hung volume also blocks it.
+        """
         is_stalled = waiting and not self.storage_suspect
         self._device_model_stall = Fault(Resource.DEVICE_MODEL, problems.DEVICE_MODEL_STALLED) if is_stalled else None
 
@@ -117,9 +136,11 @@ class YieldPolicy:
         self.damage = problem
 
     def update(self, now: int, *, disconnected: bool, resyncing: bool = False) -> None:
-        """`disconnected`: the secondary has timed out. One switch may serve both the clients and replication.
-        `resyncing`: a replica exists, and the next epoch includes a resync. That hides the guest's I/O errors, so even
-        a brief storage fault moves the guest.
+        """Update the timers that confirm the present faults, and that wait for recovery from a fault of both hosts.
+
+        `disconnected`: the secondary has timed out. A failed client network then counts as a fault of both hosts,
+        because one switch may serve both the clients and replication. `resyncing`: a replica exists, and the next epoch
+        includes a resync. That hides the guest's I/O errors, so even a brief storage fault moves the guest.
         """
         if not resyncing or self.obstacle(now, has_replica=True) not in (None, problems.YIELD_UNCONFIRMED):
             self._resync_fault = None
@@ -151,7 +172,7 @@ class YieldPolicy:
         return self.end_deferred
 
     def failed(self, cause: Problem, now: int) -> None:
-        """Record that an attempt has left the guest on this host."""
+        """Record that a switchover or yield has failed, and delay the next yield by a backoff."""
         self._failure, self._retry_ns = cause, now + self._retry_after_ns
         self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
 
@@ -180,8 +201,10 @@ class YieldPolicy:
         return problems.YIELD_UNCONFIRMED if confirmed_ns is None or now < confirmed_ns else None
 
     def _is_held_down(self, fault: Fault, now: int) -> bool:
-        """A stall may be due to the guest's own load, and then recurs on the next host. Its clients wait, so only an
-        earlier yield for the same resource delays its yield.
+        """Return whether --hold-down delays a yield for this fault, because a recent yield has brought the guest here.
+
+        A stall may be due to the guest's own load, and then recurs on the next host. But its clients wait, so only an
+        earlier yield for the same resource delays a yield for a stall. A guest that cannot serve is never held down.
         """
         last, is_stall = self._last, fault.resource is not Resource.STATE_DIRECTORY
         if last is None or self.cannot_serve or (is_stall and last.resource is not fault.resource):

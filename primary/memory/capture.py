@@ -44,19 +44,19 @@ MAX_CACHE_AUDIT = 1 << 15  # pages per checkpoint; their entries take 3/4 of a f
 
 
 def part_bytes(arena_pages: int, ring_bytes: int = 0) -> int:
-    """Return the most memory that one part takes on the secondary. `ring_bytes`: the capacity of the write log."""
+    """Return the most bytes that one part takes on the secondary. `ring_bytes`: the capacity of the write log."""
     payload = arena_pages * PAGE_SIZE + ring_bytes
     return payload + payload // OVERHEAD_DIVISOR + TAIL_BYTES
 
 
 def arena_pages_within(limit_bytes: int, ring_bytes: int) -> int:
-    """Return the largest arena for which part_bytes() is at most `limit_bytes`."""
+    """Return the largest arena, in pages, whose parts take at most `limit_bytes` on the secondary."""
     return ((limit_bytes - TAIL_BYTES) * OVERHEAD_DIVISOR // (OVERHEAD_DIVISOR + 1) - ring_bytes) // PAGE_SIZE
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One bulk frame."""
+    """One frame of a staged part, before it is compressed and gets its header."""
 
     kind: Kind
     payload: memoryview
@@ -83,8 +83,11 @@ class MemoryCapture:
         unlogged: Container[int] = (),
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`audit_pages`: per second. `cache_pages`: of the delta cache; 0: all pages are staged whole. `most`: the
-        limits of resize(). `sealed`: compute frame digests. `unlogged`: see Domain.unlogged.
+        """Allocate the arenas and the caches. `table` is the address of the backend's native function table.
+
+        `audit_pages`: per second. `cache_pages`: the size of the delta cache; 0: all pages are staged whole. `most`:
+        the limits of resize(). `sealed`: compute frame digests. `unlogged`: the pfns whose changes the dirty log
+        misses.
         """
         self._clock = clock
         self._table = table
@@ -164,7 +167,7 @@ class MemoryCapture:
         return outcome
 
     def suspend(self, timeout_ns: int | None) -> CaptureResult:
-        """Suspend the guest until resume(), or a take() that resumes it. `timeout_ns`: as there."""
+        """Suspend the guest until resume(), or a take() that resumes it. `timeout_ns` can shorten the timeout."""
         outcome = native.suspend(self._table, self._timeout_ns(timeout_ns))
         self._suspend_pending = outcome.step == "suspend"
         return outcome
@@ -206,12 +209,12 @@ class MemoryCapture:
         return count
 
     def requeue(self, index: int) -> None:
-        """Undo the newest part, in arena `index`, because it will not be sent."""
+        """Undo the newest part, in arena `index`: mark its pages as pending again, and clear the delta cache."""
         self.dirty.requeue(index)
         self._clear_cache()
 
     def requeue_all(self) -> None:
-        """Undo all parts whose epoch is not acked."""
+        """Undo all parts whose epoch is not acked: mark their pages as pending again, and clear the delta cache."""
         self.dirty.requeue_all()
         self._clear_cache()
 
@@ -242,7 +245,7 @@ class MemoryCapture:
         return sum(arena.capacity for arena in self.arenas) + sizes.cache
 
     def part(self, index: int) -> Sequence[Frame]:
-        """Return the content of arena `index`."""
+        """Return the frames of the part that is staged in arena `index`."""
         return self._parts[index]
 
     def close(self) -> None:
@@ -272,8 +275,10 @@ class MemoryCapture:
             self._cache.clear()
 
     def _audit_entries(self, arena: native.Arena, samples: int) -> bytes:
-        """Hot pages are never clean, so their cached copies are audited. No backend writes to those, so their digests
-        need no delay.
+        """Return the AUDIT entries for an epoch: the delayed digests of clean pages, and digests of cached pages.
+
+        Hot pages are never clean, so their copies in the delta cache are audited. No backend writes to those, so their
+        digests need no delay.
         """
         hot = self._cache.audit(self.key, samples * CACHE_AUDIT_SHARE, MAX_CACHE_AUDIT) if self._cache else b""
         return self._audit.epoch(bytes(arena.audit), self.key, self._clock()) + hot

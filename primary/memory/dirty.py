@@ -1,4 +1,4 @@
-"""The ownership of dirty bits (invariant 3)."""
+"""Tracks each dirty page until its epoch is acked, so that no change of memory is lost (invariant 3)."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ REUSE: Final = 2  # a working set is rewritten if its pages were captured this o
 
 
 class WorkingSet:
-    """Times are nanoseconds. Epoch loop thread only."""
+    """Counts the distinct pages that were captured in the last 15 to 30 s. Times are ns. Epoch loop thread only."""
 
     def __init__(self, nr_pfns: int, now: int) -> None:
         self.pages = 0  # as of the last measure()
@@ -22,16 +22,16 @@ class WorkingSet:
 
     @property
     def is_rewritten(self) -> bool:
-        """Whether a delta cache that holds these pages would have hits."""
+        """Whether the guest writes the same pages repeatedly, so that a delta cache that holds them would have hits."""
         return self._captured_before + self._captured >= REUSE * self.pages
 
     def add(self, dirty: Bitmap, count: int) -> None:
-        """Record the `count` pages of a part."""
+        """Add the pages of a captured part to the working set. `count` is the number of bits set in `dirty`."""
         self._current.update(dirty)
         self._captured += count
 
     def measure(self, now: int) -> int:
-        """Return the number of pages. Call this several times in each period."""
+        """Return the size of the working set in pages. Call this several times in each PERIOD_NS."""
         if now - self._period_began >= PERIOD_NS:
             self._recent, self._current, self._period_began = self._current, self._recent, now
             self._current.clear()

@@ -49,7 +49,7 @@ _THROTTLE_HINT: Final = "It stays protected, unless --max-throttle is lower. See
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
-    """What the primary of a protected guest reports. This is `cost` in the JSON."""
+    """The cost of protection, as the primary of a protected guest reports it. This is `cost` in the JSON."""
 
     latency_ns: int | None  # added to a round trip; None: the guest has sent nothing
     bytes_per_s: int  # on the link
@@ -59,14 +59,14 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The measurements of an unprotected guest. This is `sample` in the JSON."""
+    """The measured write rates of an unprotected guest, and the speed of its link. This is `sample` in the JSON."""
 
     guest: GuestSample
     link: LinkSample
 
 
 class Estimate(NamedTuple):
-    """The lines of `check`, and their values. At most one of `cost` and `sample` is set."""
+    """The lines that `check --estimate` prints, and their values. At most one of `cost` and `sample` is set."""
 
     results: list[CheckResult]
     cost: Cost | None = None
@@ -74,8 +74,10 @@ class Estimate(NamedTuple):
 
 
 def estimate(options: PrimaryOptions, facts: Facts, standby: Host | None = None) -> Estimate:
-    """Measure for a few seconds. Raises no CheckpointdError. `standby`: the member of a cluster that takes the place of
-    --secondary. Main thread only.
+    """Measure the cost of a protected guest, or sample an unprotected one and the link, for a few seconds.
+
+    `standby`: the member of a cluster that takes the place of --secondary. A CheckpointdError becomes a line of the
+    result. Main thread only.
     """
     domain = facts.domain
     # The secondary's refusals, such as a missing fence, do not affect the cost.
@@ -99,7 +101,7 @@ def estimate(options: PrimaryOptions, facts: Facts, standby: Host | None = None)
 
 
 def _measure_cost(options: PrimaryOptions, info: DomainInfo) -> Cost:
-    """Query the guest's primary twice. Raises DaemonError."""
+    """Return the cost of a protected guest, from two statuses of its primary some seconds apart. Raises DaemonError."""
     before, started = primary_status(info, options.run_dir), MONOTONIC()
     time.sleep(guest_sample.SAMPLE_NS / SECOND)
     after = primary_status(info, options.run_dir)
@@ -139,7 +141,7 @@ def _link_rate(link: LinkSample) -> CheckResult:
 
 
 def _sample_guest(hypervisor: Hypervisor, options: PrimaryOptions, facts: DomainFacts) -> GuestSample:
-    """Attach to the guest for one sample. Raises DomainBusyError unless it is known to need no other engine."""
+    """Attach to the guest, and sample it. Raises DomainBusyError if a primary is attached to it, or may be starting."""
     info = facts.info
     record = hypervisor.records(options.state_dir).load(info.uuid)
     is_managed = record.arbiter is ArbiterKind.CLUSTER or has_primary(options.state_dir, info.uuid)
@@ -159,7 +161,7 @@ def _sample_guest(hypervisor: Hypervisor, options: PrimaryOptions, facts: Domain
 
 
 def sample_results(sample: Sample, compression: str) -> Iterator[CheckResult]:
-    """Yield the lines for an unprotected guest. `compression`: --compression. Pure."""
+    """Yield the lines of `check --estimate` for an unprotected guest. `compression`: --compression. Pure."""
     guest, link = sample.guest, sample.link
     yield ok(_NAME, "These values are measured without protection. Repeat this with protection for the latency.")
     yield ok(
@@ -186,7 +188,7 @@ def sample_results(sample: Sample, compression: str) -> Iterator[CheckResult]:
 
 
 def cost_results(cost: Cost) -> Iterator[CheckResult]:
-    """Yield the lines for a protected guest. Pure."""
+    """Yield the lines of `check --estimate` for a protected guest. Pure."""
     yield ok(_NAME, "The guest is protected. Its primary reports these values.")
     if cost.latency_ns is None:
         yield unknown("latency", "no-estimate", "The guest has sent no packet.", "Try again while it has a client.")

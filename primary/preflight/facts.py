@@ -14,7 +14,7 @@ from checkpointd.wire.messages import CheckReply
 
 @dataclass(frozen=True, slots=True)
 class PeerFacts:
-    """The secondary's reply, and what was measured while querying it."""
+    """The secondary's reply to a CheckRequest, and what was measured while querying it."""
 
     reply: CheckReply
     clock_ahead_ns: int  # how far its wall clock is ahead of ours

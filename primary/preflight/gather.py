@@ -40,13 +40,13 @@ from checkpointd.wire.sockets import new_context
 
 
 def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
-    """Gather all available facts, for the secondary in `options`. `timeout`: see query_secondary()."""
+    """Gather the facts of this host, the guest and the secondary in `options`. `timeout`: s to connect to each port."""
     facts, lineage = gather_local(options)
     return _with_peer(facts, options, timeout, lineage)
 
 
 def gather_for_standby(options: PrimaryOptions) -> Facts:
-    """Like gather(), for the standby that the cluster has chosen. None is queried if the guest has none."""
+    """Gather the facts of this host, the guest and the standby that the cluster has chosen, if the guest has one."""
     facts, lineage = gather_local(options)
     facts = replace(facts, needs_fence=False)
     if not isinstance(facts.domain, DomainFacts) or not (peer := _standby(options, facts.domain.info.uuid)):

@@ -1,4 +1,6 @@
-"""Samples an unprotected guest, as its engine. So the guest's host undoes all steps if this process dies (invariant 5).
+"""Measures an unprotected guest's write rates and pause, for `checkpointd check --estimate`.
+
+This process attaches as the guest's engine, so the guest's host undoes all steps if it dies (invariant 5).
 
 Each round takes an empty pause, lets the guest run, counts its dirty pages, and then copies and compresses some of them
 while it runs. Output and disk writes are not intercepted, and no page leaves this process.
@@ -31,9 +33,9 @@ CACHE_PAGES: Final = 4 * COPY_PAGES  # the lowest dirty pages vary between the r
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestSample:
-    """The behaviour of a guest without protection. Rates are per second of its run time."""
+    """The measured write rates and pause of an unprotected guest. Rates are per second of its run time."""
 
-    run_ns: int  # after which the dirty pages were counted. A page that is written repeatedly in this time counts once
+    run_ns: int  # the run time before each count of dirty pages. A page written repeatedly in it counts once
     dirty_bytes_per_s: int  # in whole pages
     delta_bytes_per_s: int  # the same as deltas, if the primary's cache holds the working set
     compressed_bytes_per_s: int  # those deltas after Zstandard
@@ -86,7 +88,7 @@ def sample_guest(domain: Domain, options: PrimaryOptions, written: Callable[[], 
 
 
 class _Sampler:
-    """The buffers of one sample, which `stack` frees."""
+    """Takes the rounds of one sample of a guest. The ExitStack that it is given frees its buffers."""
 
     def __init__(self, stack: ExitStack, domain: Domain, options: PrimaryOptions) -> None:
         nr_pfns, budget = domain.info.nr_pfns, domain.mapping_limit(options.mapping_budget)
@@ -103,7 +105,10 @@ class _Sampler:
         self._key = native.DigestKey(bytes(32))  # nothing is verified
 
     def take_round(self) -> _Round:
-        """Raises HypervisorError if the guest cannot be suspended, has ended, or is being saved or migrated."""
+        """Pause the guest once, let it run, and then count, copy and compress its dirty pages. Return the measurements.
+
+        Raises HypervisorError if the guest cannot be suspended, has ended, or is being saved or migrated.
+        """
         pause = self._pause()
         resumed = MONOTONIC()
         time.sleep(max(self._run_ns, pause.pause_ns) / SECOND)  # the guest runs for at least half of the time

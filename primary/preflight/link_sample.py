@@ -33,14 +33,17 @@ MAX_BURST_BYTES: Final = MAX_PROBES << 20  # a probe is no larger than a frame o
 
 @dataclass(frozen=True, slots=True)
 class LinkSample:
-    """The encrypted connection to the secondary's bulk port."""
+    """The measured round trip and throughput of the encrypted connection to the secondary's bulk port."""
 
     round_trip_ns: int
     bytes_per_s: int
 
 
 def sample_link(endpoint: Endpoint, keys: KeyPair) -> LinkSample:
-    """Measure the first of the secondary's addresses that replies. Takes about a second on a LAN. Raises WireError."""
+    """Measure the link to the first of the secondary's addresses that replies. Raises WireError.
+
+    This takes about a second on a LAN.
+    """
     context = new_context()
     try:
         for link in endpoint.links:
@@ -74,7 +77,10 @@ def measure(send_burst: Callable[[int], int]) -> LinkSample:
 
 
 def _send_burst(socket: Socket, nbytes: int) -> int:
-    """Send `nbytes`, a power of two or 0, and then wait for as long as that has taken. Raises zmq.Again."""
+    """Send `nbytes` of probes, a power of two or 0, and return the ns until all were answered. Raises zmq.Again.
+
+    Before it returns, it leaves the link idle for as long again.
+    """
     count = min(max(nbytes // PROBE_BYTES, 1), MAX_PROBES)
     padding, started = bytes(nbytes // count), MONOTONIC()
     for _ in range(count):

@@ -31,7 +31,7 @@ _FROM_DEFINITION = (
 
 
 def run_checks(facts: Facts) -> list[CheckResult]:
-    """Run all checks, those of the secondary included."""
+    """Evaluate all preflight checks of this host, the guest and the secondary on `facts`, and return their results."""
     results = [*_software(facts)]
     domain, capacity, peer = facts.domain, facts.capacity, facts.peer
     if isinstance(domain, CheckpointdError):
@@ -63,7 +63,7 @@ def exit_code(results: Sequence[CheckResult]) -> int:
 
 
 def ends_with_restart(result: CheckResult, facts: Facts) -> bool:
-    """Return whether this is a refusal that no guest has after `protect --restart` has accepted its new definition."""
+    """Return whether `result` is a refusal that `protect --restart` removes, by giving the guest a new definition."""
     by_type = isinstance(facts.domain, DomainFacts) and result in facts.domain.eligibility
     return result.verdict is Verdict.REFUSED and (by_type or result.code in _FROM_DEFINITION)
 
@@ -94,7 +94,7 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[CheckResult]:
 
 
 def suspend_cost(advice: Problem | None) -> Iterator[CheckResult]:
-    """Yield the line for a result of suspend_advice(), if there is one."""
+    """Yield a warning if suspend_advice() has found that the guest's own suspend dominates its pause."""
     if advice:
         yield warning("suspend cost", advice.code, advice.message, advice.hint)
 

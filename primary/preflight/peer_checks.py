@@ -1,4 +1,7 @@
-"""Turns the secondary's reply into results (pure). The rules for its host are in secondary/guest/readiness.py."""
+"""Turns the secondary's reply to `checkpointd check` into results. Pure.
+
+The rules for its host are in secondary/guest/readiness.py.
+"""
 
 from __future__ import annotations
 

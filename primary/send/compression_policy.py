@@ -22,10 +22,13 @@ MAX_CALIBRATION_NS = 500_000_000  # for that part on the wire, because clients w
 
 
 class CompressionPolicy:
-    """Call begin() for each part, compressed() for its frames while `compress` is set, and sent() at its arrival."""
+    """Decides whether the next frame of memory is compressed, from the measured speeds of the codec and the link.
+
+    Call begin() for each part, compressed() for its frames while `compress` is set, and sent() at its arrival.
+    """
 
     def __init__(self) -> None:
-        self.compress = False  # the next frame
+        self.compress = False  # whether to compress the next frame
         self._is_on = False
         self._wire_cost = 0.0  # so the first part is sent uncompressed, and measures it
         self._lower_bounds: deque[float] = deque(maxlen=SLOW_PARTS)
@@ -35,7 +38,7 @@ class CompressionPolicy:
         self._since_calibration = 0  # parts
 
     def begin(self, nbytes: int) -> None:
-        """Start a part of this size."""
+        """Start a part of `nbytes` before compression, and set `compress` for its first frame."""
         self.compress, self._part_codec_ns = False, 0.0
         wire_ns = nbytes * self._wire_cost
         if wire_ns < MIN_TRANSFER_NS:

@@ -29,10 +29,10 @@ class Compressor:
         self._codec = FrameCodec()
         self._clock = clock
         self._incompressible = 0  # bytes of WRITES since the last frame that has compressed
-        self._skip_until = 0  # the value of that up to which the mode "auto" makes no attempt
+        self._skip_until = 0  # the mode "auto" makes no attempt until `_incompressible` exceeds this
 
     def compress(self, frame: Frame) -> tuple[Kind, BytesLike]:
-        """Return the kind and the payload to send for this frame."""
+        """Return the kind and the payload to send for a frame: COMPRESSED if that is worthwhile, else the original."""
         kind, payload = frame.kind, frame.payload
         if self.mode == "off" or kind not in LEVELS or len(payload) < MIN_CODEC_INPUT:
             return kind, payload
@@ -47,8 +47,10 @@ class Compressor:
         return (Kind.COMPRESSED, packed) if _is_shorter(packed, payload) else (kind, payload)
 
     def _pack_writes(self, payload: BytesLike) -> BytesLike:
-        """Return the compressed payload, or the original while compression is suspended. The link does not matter,
-        because the level of WRITES costs less than the encryption that it saves.
+        """Return a WRITES payload compressed, or unchanged if attempts are skipped after incompressible data.
+
+        The link's speed does not matter, because this level of compression costs less than the encryption that it
+        saves.
         """
         self._incompressible += len(payload)
         if self.mode == "auto" and self._incompressible <= self._skip_until:

@@ -50,13 +50,13 @@ CHECK_INTERVAL_NS = 50_000_000  # while waiting, between two checks of the timeo
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDigests:
-    """The result of fetch_digests()."""
+    """The digests of the pages that the secondary already has, which a full sync then skips. See fetch_digests()."""
 
     digests: mmap.mmap | None  # 16 bytes per pfn, zero for a missing page; None: the request has failed
 
 
 class Sender:
-    """Runs one job at a time: the transmission of a part, or a request for digests. Never blocks. Epoch loop only.
+    """Sends one part at a time over the bulk link, or fetches the replica's digests. Never blocks. Epoch loop only.
 
     It puts Acked, Sent, SendFailed and ReplicaDigests into `events`, which also calls step() when the link needs it.
     """
@@ -70,7 +70,7 @@ class Sender:
         metrics: PrimaryMetrics,
         clock: Clock,
     ) -> None:
-        """`round_trip_ns` returns that of the control link."""
+        """`round_trip_ns` returns the round trip of the control link."""
         self.compressor = compressor
         self.deadline = NEVER  # when the loop has to call step()
         self.allowance_ns = 0  # added to its timeouts; see PrimaryMachine.allowance_ns
@@ -133,7 +133,7 @@ class Sender:
             self._end_job()
 
     def discard(self) -> None:
-        """End the job without a result, and close the connection. The next job opens another."""
+        """End the present transfer without a result, and close the connection. The next transfer opens another."""
         self._link.close()
         self._end_job()
 
@@ -223,7 +223,7 @@ class Sender:
             self._end_job()
 
     def _wait(self) -> None:
-        """Set the deadline. Raises CheckpointdError if the job has made no progress for too long."""
+        """Set `deadline` for the next step. Raises CheckpointdError if the transfer has stalled for too long."""
         if not self._has_job:
             self.deadline = NEVER
             return

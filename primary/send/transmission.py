@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SendSession:
-    """The session's values for frame headers."""
+    """The session's number, term and digest key, which the headers of its bulk frames need."""
 
     number: int
     term: int
@@ -36,13 +36,18 @@ class SendSession:
 
 
 class Transmission:
-    """The frames that one SendPart names, followed by PART_END. Their memory is read only by next_message()."""
+    """One transmission of a part: divides the frames that a SendPart names, and then PART_END, into messages.
+
+    The frames' memory is read only by next_message().
+    """
 
     def __init__(
         self, session: SendSession, send: SendPart, frames: Sequence[Frame], digests: dict[int, bytes]
     ) -> None:
-        """`digests`: by sequence, for the frames that have none. Missing ones are added. All transmissions of a part
-        share them, or the secondary would accept the retransmission of a frame that was corrupted meanwhile.
+        """`digests` caches, by sequence number, the digests of the frames that were staged without one.
+
+        Missing ones are added. All transmissions of a part share them, or the secondary would accept the retransmission
+        of a frame that was corrupted meanwhile.
         """
         self.send = send
         self.nbytes = sum([len(frame.payload) for frame in frames])  # of the entire part
@@ -88,7 +93,7 @@ class Transmission:
         return message, staged, sent
 
     def request_confirmation(self) -> None:
-        """Ensure that PART_END is sent with the flag, if necessary for a second time."""
+        """Ensure that PART_END is sent with the flag that requests a BULK_ACK, if necessary for a second time."""
         if not self.is_flagged:
             self.is_flagged = self.has_message = True
 
