@@ -1,6 +1,7 @@
 """The events that the secondary's state machine handles, and the instructions that it returns.
 
-Those of its arbiter and of the ownership record are defined in checkpointd/ha, and exported here for the driver.
+The events and instructions of its arbiter and of the ownership record are defined in checkpointd/ha. This module
+exports them for the driver.
 """
 
 from __future__ import annotations
@@ -65,9 +66,9 @@ class HelloReceived:
     other_machine: bool = False  # the engine's key differs from that of the last session's primary
     split_brain: Problem | None = None  # the engine's data neither descends from this host's nor was superseded by it
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
-    needs_setup: bool = False  # of disks or a domain, so the reply has to wait for SessionOpened
-    lossless: bool = False  # as in the message
-    awaits_storage: bool = False  # likewise
+    needs_setup: bool = False  # disks or a domain have to be opened, so the reply waits for SessionOpened
+    lossless: bool = False  # as in the HELLO
+    awaits_storage: bool = False  # as in the HELLO
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
     shortage: Problem | None = None  # this host does not have the memory, the CPU or the Xen for a new replica
     arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's
@@ -88,7 +89,7 @@ class MessageReceived(SessionEvent):
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived(SessionEvent):
-    """That message was a HEARTBEAT with these fields."""
+    """The primary has sent a HEARTBEAT with these fields. This event follows the message's MessageReceived."""
 
     count: int
     sent_ns: int
@@ -170,8 +171,8 @@ class ContextRejected(SessionEvent):
 
 @dataclass(frozen=True, slots=True)
 class MemoryUnavailable(SessionEvent):
-    """The replica's memory cannot be created, or cannot grow. The latter is reported only after a message from the
-    primary, because it invalidates the replica.
+    """The replica's memory cannot be created, or cannot grow. A failure to grow invalidates the replica, so it is
+    reported only after a message from the primary has shown that the guest still runs there.
     """
 
     text: str
@@ -209,10 +210,10 @@ class EndReceived(SessionEvent):
 
 @dataclass(frozen=True, slots=True)
 class SwitchoverRequested:
-    """The primary has sent SWITCHOVER_REQUEST, and this host has been checked since."""
+    """The primary has sent SWITCHOVER_REQUEST, and this host has since checked whether it could start the guest."""
 
     problem: Problem | None  # why this host could not start the guest now
-    apply_lag: Problem | None = None  # why that would take too long
+    apply_lag: Problem | None = None  # why the start would take too long
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +228,7 @@ class HandoverReceived:
 
 @dataclass(frozen=True, slots=True)
 class DisksFlushed:
-    """The result of FlushDisks."""
+    """FlushDisks has finished: the ended guest's last writes are on its volumes, unless `problem` is set."""
 
     session: int
     problem: Problem | None
@@ -258,7 +259,7 @@ class StartFailed:
 
 @dataclass(frozen=True, slots=True)
 class GuestPolled:
-    """Whether the promoted guest still runs on this host."""
+    """The result of the periodic check of whether the promoted guest still runs on this host."""
 
     running: bool
     now_ns: int
@@ -267,7 +268,7 @@ class GuestPolled:
 
 @dataclass(frozen=True, slots=True)
 class BootPermitted:
-    """A start gate is about to get the reply that there is no replica."""
+    """The secondary is about to reply to a host's start gate that it has no replica, so the guest may boot there."""
 
     sender: Sender
 
@@ -286,7 +287,7 @@ class OverrideRequested:
 
 @dataclass(frozen=True, slots=True)
 class ExitRequested:
-    """The process is waiting to exit. Sent at every tick from then on."""
+    """The secondary's process is waiting to exit. The driver repeats this event at every tick until it does."""
 
     now_ns: int
     may_request: bool  # False while the primary's host may still be fenced for another guest
@@ -294,7 +295,7 @@ class ExitRequested:
 
 @dataclass(frozen=True, slots=True)
 class FitnessChanged:
-    """The evidence about either host has changed, or has become too old."""
+    """The fitness of this host or of the primary's host has changed, or its evidence has expired."""
 
     own: Fitness
     peer: Fitness
@@ -302,7 +303,7 @@ class FitnessChanged:
 
 @dataclass(frozen=True, slots=True)
 class HelloDuringExit:
-    """A HELLO has arrived, and is left for the next process to answer."""
+    """A HELLO has arrived while the secondary is exiting. It is left for the next process to answer."""
 
 
 # ---------------------------------------------------------------- events in COLO mode
@@ -381,7 +382,7 @@ class SendAck:
 
 @dataclass(frozen=True, slots=True)
 class SendOutputAck:
-    """Sync the secondary VM's disk writes to the overlay log, and then send the message."""
+    """Sync the secondary VM's disk writes to the overlay log, and then send OUTPUT_ACK to the primary."""
 
     base: int
     output_epoch: int
@@ -442,7 +443,7 @@ class FlushDisks:
 
 @dataclass(frozen=True, slots=True)
 class SuspendSession:
-    """Discard the partial part after a malformed frame. No frames are accepted until the next HELLO."""
+    """Discard the partly received part after a malformed frame, and accept no frames until the next HELLO."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -455,7 +456,7 @@ class StartGuest:
 
 @dataclass(frozen=True, slots=True)
 class ResumeFailover:
-    """Complete an interrupted failover, if the complete last acked epoch is certain to be available."""
+    """Complete an interrupted failover, but only if the last acked epoch is certain to be intact."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,12 +20,15 @@ class FailureDetector:
     Invariant: a stall of this process never counts against the peer, and never makes a lost peer count as reachable.
 
     The receiving thread calls tick() every `tick_ns`, and reads the control port between any two calls. The delay of a
-    late tick is credited to the peer. If the time between two ticks has more than doubled, that is a *stall*, and no
-    timeout is reported before the next tick. Otherwise it is load, which must only delay the result.
+    late tick is *credited* to the peer: it does not count toward the timeout. If the time between two ticks has more
+    than doubled, that is a *stall*, and no timeout is reported before the next tick. Any other late tick is due to
+    load, which may delay a timeout but must not prevent it.
     """
 
     def __init__(self, timeout_ns: int, stuck_ns: int, tick_ns: int, now_ns: int) -> None:
-        """The peer is unreachable after `timeout_ns` without a message, and stuck after `stuck_ns` without progress."""
+        """Start measuring at `now_ns`. The peer counts as unreachable after `timeout_ns` without a message, and as
+        stuck after `stuck_ns` without progress.
+        """
         self.timeout_ns = self._configured_ns = timeout_ns
         self._min_timeout_ns = timeout_ns  # independent of the heartbeat interval; follows the round-trip time
         self.last_message_ns = now_ns
@@ -57,7 +60,9 @@ class FailureDetector:
         self._heartbeat = (count, sent_ns)
 
     def extend_for_round_trip(self, round_trip_ns: int) -> bool:
-        """Extend the timeout while the peer seems distant. Return whether it has grown. 0: not known."""
+        """Raise the minimum timeout to ROUND_TRIPS_LOST round trips, if that exceeds the configured timeout. Return
+        whether the minimum has grown. A `round_trip_ns` of 0 means unknown, and changes nothing.
+        """
         before_ns = self._min_timeout_ns
         if round_trip_ns:
             self._min_timeout_ns = max(self._configured_ns, ROUND_TRIPS_LOST * round_trip_ns)
@@ -76,13 +81,17 @@ class FailureDetector:
         return max(0, now_ns - self._credited_ns)
 
     def observed_age(self, now_ns: int) -> int:
-        """Return message_age(), also excluding a delay that the next tick will credit."""
+        """Return the time since the peer's last message, like message_age(). If the next tick is overdue, also exclude
+        that delay, during which messages may not have been read.
+        """
         return self.message_age(min(now_ns, self._last_tick_ns + self._tick_ns + self._slack_ns))
 
     def tick(self, now_ns: int) -> int | None:
-        """Return message_age() if it exceeds the timeout, otherwise 0.
+        """Account for a late tick, and return the age of the peer's last message if it exceeds the timeout, otherwise
+        0.
 
-        A stall after a timeout returns None, for unknown: the peer may have returned, with its messages unread.
+        Return None, for unknown, if this process has stalled after a timeout: the peer may have returned, with its
+        messages unread.
         """
         gap_ns = now_ns - self._last_tick_ns
         is_late, is_stall = gap_ns > self._tick_ns + self._slack_ns, gap_ns > 2 * self._gap_ns
@@ -105,7 +114,9 @@ class FailureDetector:
         return idle_ns if self._progress is not None and reachable and idle_ns > self._stuck_ns else 0
 
     def stuck_for(self, now_ns: int) -> int:
-        """Return idle_for() once each time that the peer gets stuck, otherwise 0."""
+        """Return how long the peer has made no progress, at the first call after it has become stuck. Otherwise return
+        0.
+        """
         if self._stuck_reported or not (idle_ns := self.idle_for(now_ns)):
             return 0
         self._stuck_reported = True

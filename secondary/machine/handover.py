@@ -1,7 +1,8 @@
-"""The reply to a HANDOVER. Pure.
+"""Selects the secondary's reply to the HANDOVER message of a switchover. Pure.
 
-The primary destroys its copy on RUNNING, and resumes it on DECLINED. So each needs proof, and all else is PENDING. The
-reply depends only on stored or current state, so a restarted secondary returns no wrong one.
+The primary destroys its copy of the guest on RUNNING, and resumes it on DECLINED. So each of these replies needs proof,
+and without proof the reply is PENDING. The reply depends only on stored or current state, so it is correct after a
+restart of the secondary too.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from checkpointd.wire.messages import HandoverOutcome, HandoverReply
 
 
 def from_machine(machine: MachineState, term: int, epoch: int) -> HandoverReply | None:
-    """Return the reply to the handover of `epoch` in `term`. None: this process neither has started the guest from that
-    epoch nor can, so from_record() decides.
+    """Return the reply to the handover of `epoch` in `term`, according to the state machine. Return None if the machine
+    is muted, or has not started the guest from that epoch and cannot. Then from_record() decides.
     """
     if machine.muted:
         return None
@@ -26,5 +27,7 @@ def from_machine(machine: MachineState, term: int, epoch: int) -> HandoverReply 
 
 
 def from_record(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply | None:
-    """Return the reply of a secondary without a replica of the epoch. See StandbyArbiter.handover_reply()."""
+    """Return the reply to a HANDOVER of `term` according to the ownership record, for a secondary that has no replica
+    of the handover's epoch. See StandbyArbiter.handover_reply().
+    """
     return arbiter_of(record).handover_reply(record, term, guest_here=guest_here)

@@ -15,14 +15,16 @@ if TYPE_CHECKING:
 
 
 def is_split_brain(machine: MachineState, hello: HelloReceived) -> bool:
-    """Return whether this engine would displace a replica, a session or a running guest that is not its ancestor. The
-    volumes are checked later, because that needs I/O (guest/overwrite_check.py).
+    """Return whether the HELLO's guest would displace a replica, a session or a running guest on this host from which
+    it does not descend. The volumes are checked later, because that needs I/O (guest/overwrite_check.py).
     """
     return hello.split_brain is not None and (machine.has_replica or hello.guest_here)
 
 
 def is_obsolete(machine: MachineState, hello: HelloReceived) -> bool:
-    """Return whether a later, live engine has the session. The HELLO was then in flight when its sender died."""
+    """Return whether the HELLO is from an earlier engine than the live one that has the session. Such a HELLO was still
+    in flight when its sender died.
+    """
     return (
         hello.session != machine.session.number
         and not hello.resume
@@ -33,8 +35,8 @@ def is_obsolete(machine: MachineState, hello: HelloReceived) -> bool:
 
 
 def is_competitor(machine: MachineState, hello: HelloReceived) -> bool:
-    """Return whether this engine protects a copy of the guest while the session's engine is reachable. An old guest
-    from before a failover does not count: it is refused for its earlier term.
+    """Return whether the HELLO is for a copy of the guest on another host, while the session's engine is reachable. An
+    old guest from before a failover does not count: it is refused for its earlier term.
     """
     old_guest = hello.term < machine.term and (hello.first_epoch > 1 or hello.resume)
     return hello.protected_from != "" and has_live_session(machine) and not old_guest
@@ -46,7 +48,7 @@ def has_live_session(machine: MachineState) -> bool:
 
 
 def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
-    """Return why the engine is refused. The code is that of the REFUSED message."""
+    """Return why the HELLO is refused, or None if it is not. The problem's code is that of the REFUSED message."""
     state, replica = machine.state, machine.session.replica_epoch
     term = max(machine.term, hello.stored_term)
     failed_over_in_term = hello.term == machine.term and state in PROMOTED
@@ -77,8 +79,9 @@ def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
 
 
 def supervisor_refusal(machine: MachineState, session: int, is_running: Callable[[], bool]) -> messages.Refused | None:
-    """Return the reply to a supervisor without a session, if the guest has failed over. There is none if the guest
-    has since left this host and the supervisor belongs to a later engine, or if the machine is muted.
+    """Return the REFUSED message for a primary's supervisor that has no session here, if the guest has failed over to
+    this host. Return None if it has not, if the machine is muted, or if the guest has since left this host and the
+    supervisor belongs to a later engine.
     """
     later_engine = machine.state in PROMOTED and machine.session.number != session
     if machine.muted or not machine.failed_over or (later_engine and not is_running()):

@@ -1,4 +1,4 @@
-"""What the secondary may hold in each state. Checked after every event."""
+"""The invariants of the secondary's state machine: which data each state may have. Checked after every event."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ CONSTRAINTS = {
 
 
 def violation(machine: MachineState) -> Problem | None:
-    """Return the first invariant that does not hold."""
+    """Return a problem that describes the first violated invariant, or None if all of them hold."""
     state, committed = machine.state, machine.committed
     allowed = CONSTRAINTS[state]
     if machine.held and not allowed.held:

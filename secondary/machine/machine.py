@@ -1,6 +1,7 @@
 """The secondary's state machine for one guest. Pure: no I/O and no clock.
 
-It replicates, reports to its arbiter (ha/standby/arbiter.py), and obeys that arbiter and the stored record.
+It acks and commits epochs, and reports to its arbiter (ha/standby/arbiter.py). It claims and starts the guest as that
+arbiter and the stored ownership record direct.
 
     waiting ─► syncing ─► standby ◄─► peer-lost ─► claiming ─► claimed ─► promoting ─► active ◄─► ended
                   ▲        │   ▲          ▲                                   ▲
@@ -72,8 +73,9 @@ SHUTDOWN_WAIT_NS = 20_000_000_000
 
 
 class SecondaryMachine(MachineState):
-    """handle() takes an event and returns instructions. The driver executes them in order and reports their results as
-    events. An event of an obsolete session, write or epoch changes nothing.
+    """Decides one guest's acks, commits, claim and promotion. handle() takes an event and returns instructions. The
+    driver executes them in order and reports their results as events. An event of an obsolete session, write or epoch
+    changes nothing.
 
     Invariants enforced here (see docs/design/invariants.md):
 
@@ -114,7 +116,8 @@ class SecondaryMachine(MachineState):
 
     def inherit(self, failed: MachineState, record: Ownership, cause: Problem) -> None:
         """Take over the replica of a machine that an internal error has stopped (see recovery.is_replica_current()).
-        Call this before the first event. Only a failover that the record shows as decided continues by itself.
+        Call this before the first event. A failover continues only if `record` shows that it was decided. Otherwise the
+        replica counts as suspect because of `cause`, and its promotion needs an override.
         """
         old = failed.session
         self.session = replace(old, committed=old.replica_epoch, pending=[], abandoned=[], delayed_replies=None)
@@ -279,7 +282,7 @@ class SecondaryMachine(MachineState):
             self.failure = self.retry_ns = None
 
     def _defer(self, event: ev.SecondaryEvent) -> None:
-        """Keep an event for _replay_deferred(). Only the last of each type is kept, but all parts."""
+        """Keep an event for _replay_deferred(). It replaces an earlier one of its type, except for PartComplete."""
         if not isinstance(event, ev.PartComplete):
             self.deferred = [each for each in self.deferred if type(each) is not type(event)]
         self.deferred.append(event)
@@ -364,7 +367,7 @@ class SecondaryMachine(MachineState):
         self._reply(ev.SendHelloAck(hello.session, session.acked, session.replica_epoch))
 
     def _on_term_adopted(self, term: int) -> None:
-        """Enter a HELLO's later term. The guest has run elsewhere, so the copy here is obsolete."""
+        """Enter a HELLO's later term, now stored, and drop the obsolete replica: the guest has run elsewhere."""
         self.term = term
         self.session.first_epoch = 0
         if self.failed_over:
@@ -403,7 +406,7 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Commit(part.epoch, write_ahead=part.needs_journal))
 
     def _send_ack(self) -> None:
-        """Send the last epoch's ack once a power failure of both hosts can no longer revoke it."""
+        """Send the last epoch's pending ack, if its journal write and any required up-to-date flag are durable."""
         session = self.session
         if session.unsent_ack is None or session.awaits_journal or self.is_past_claim:
             return
@@ -416,7 +419,7 @@ class SecondaryMachine(MachineState):
         self._emit(ev.Alarm(problem))
 
     def _awaits_commit(self, epoch: int, *, failed: bool) -> bool:
-        """Return whether the result of this commit still matters. `failed`: the commit or its audit failed."""
+        """Return whether the result of the commit of `epoch` has to be handled. `failed`: it or its audit failed."""
         old_guest_stopped = self.state in STARTING or (self.claim is not None and self.claim.proof != "")
         return epoch in self.pending or (failed and epoch in self.session.abandoned and not old_guest_stopped)
 
@@ -475,7 +478,9 @@ class SecondaryMachine(MachineState):
         self._emit(ev.DropReplica(retain, ended))
 
     def _on_boot_permitted(self, sender: a.Sender) -> None:
-        """Frames of the old domain may still be in flight, and must not complete a replica."""
+        """Clear the up-to-date flag and abort any full sync, because the guest is about to boot on the sender's host.
+        Frames of the old domain may still be in flight, and must not complete a replica.
+        """
         if self.arbiter.admits(self.record, sender):
             self.up_to_date.clear()
             if self.state is SecondaryState.SYNCING:
@@ -505,7 +510,9 @@ class SecondaryMachine(MachineState):
         self._end_session(event.session, problems.context_rejected(event.text), "hypervisor", ack_hello=unanswered)
 
     def _end_session(self, session: int, reason: Problem, code: ProblemCode, *, ack_hello: bool) -> None:
-        """Refuse the session. `ack_hello`: first report that there is no replica, so that output is unblocked."""
+        """Raise an alarm. If the session is replicating, also drop the replica and refuse the session with `code`.
+        `ack_hello`: first send a HELLO_ACK without a replica, so that the primary unblocks the guest's output.
+        """
         self.session.delayed_replies = None
         self._emit(ev.Alarm(reason))
         if self.state in REPLICATING:
@@ -523,7 +530,7 @@ class SecondaryMachine(MachineState):
             self._on_disks_unusable(ev.DisksUnusable(event.session, event.text, temporary=True))
 
     def _on_session_end(self, event: ev.InvalidateReceived | ev.EndReceived) -> None:
-        """Invalidate the replica and confirm that, unless the replica may be the only copy of the guest."""
+        """Handle INVALIDATE or END: drop the replica and confirm, unless it may be the only copy of the guest."""
         if self.is_past_claim:
             self._on_message(event.session)
             return
@@ -602,14 +609,14 @@ class SecondaryMachine(MachineState):
             self._on_engine_alive()
 
     def _on_heartbeat(self, event: ev.HeartbeatReceived) -> None:
-        """No epoch is acked after a claim. A primary that misses the refusal must time out, or its output would stay
-        blocked.
+        """Acknowledge a heartbeat, unless a claim has begun. No epoch is acked after a claim, so a primary that misses
+        the refusal must time out, or its output would stay blocked.
         """
         if not self.is_past_claim:
             self._emit(ev.SendHeartbeatAck(event.count, event.sent_ns))
 
     def _on_contact(self, *, new_engine: bool) -> None:
-        """The primary's host is up, whatever an operator has confirmed."""
+        """Record that the primary's host is up: cancel an override before its claim, and notify a holding arbiter."""
         if not self.has_claimed:
             self.override = None
         if self.held:
@@ -625,7 +632,7 @@ class SecondaryMachine(MachineState):
         self._on_primary_returned(sent_replica=sent_replica)
 
     def _on_primary_returned(self, *, sent_replica: bool) -> None:
-        """Cancel the failover, except during a hold. Resync if the replica is suspect."""
+        """Handle the primary's return: outside a hold, cancel the failover, and resync if the replica is suspect."""
         self.peer.engine_reported_lost, self.override = False, None
         self._report(a.EngineAlive(sent_replica))
         if self.held:
@@ -680,15 +687,17 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Alarm(reason))
 
     def _on_switchover_requested(self, event: ev.SwitchoverRequested) -> None:
-        """The apply lag comes last, because the primary ignores it if the guest has to move."""
+        """Reply to SWITCHOVER_REQUEST with the first problem that prevents a switchover, if any. The apply lag comes
+        last, because the primary ignores that problem if the guest has to move.
+        """
         problem = event.problem
         if self.state is not SecondaryState.STANDBY or not self.accepts_epochs:
             problem = problem or self.reason or failover_problems.HANDOVER_WITHOUT_REPLICA
         self._emit(ev.SendSwitchoverReply(problem or self.fitness.failure or event.apply_lag))
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
-        """Record that the old guest is paused, for which the arbiter orders the claim. After a yield it has run beyond
-        the last acked epoch, so a secondary VM remains the copy to promote.
+        """Handle a HANDOVER: record that the old guest is paused, so that the arbiter orders the claim. After a yield
+        the guest has run beyond the last acked epoch, so a secondary VM remains the copy to promote.
         """
         if self.held or self.writing or self.state in (SecondaryState.CLAIMED, SecondaryState.PROMOTING, *PROMOTED):
             return  # the primary repeats its message
@@ -771,7 +780,9 @@ class SecondaryMachine(MachineState):
         )
 
     def _change_arbiter(self, record: Ownership) -> None:
-        """The terms of two arbiters are unrelated, so nothing of the old one's is kept."""
+        """Switch to the arbiter that `record` names, because the guest has joined or left a cluster. The terms of two
+        arbiters are unrelated, so the session and the replica are dropped.
+        """
         if self.held:
             self._emit(ev.CancelFence())
         self.arbiter, self.held = arbiter_of(record)(self._policy), False
@@ -841,7 +852,7 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Alarm(reason))
 
     def _obey(self, record: Ownership) -> None:
-        """Start the guest if the claim has won. Any other new term ends the session and the replica."""
+        """Apply a stored record. A new term starts the guest if the claim has won, and otherwise drops the replica."""
         if record.term == self.term:
             self.record = record
             if record.is_promotion_cancelled and self.state in STARTING:

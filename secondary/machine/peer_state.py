@@ -6,8 +6,9 @@ from enum import Enum, auto
 
 
 class CompetingEngine(Enum):
-    """Progress of the liveness test of the session's engine, after the engine of another domain has sent HELLO. The
-    competitor gets the session only if the session's engine is dead.
+    """The progress of the test of whether the session's engine is alive. The test starts when a competitor, the engine
+    of another domain with the same UUID, sends HELLO. The competitor gets the session only if the session's engine is
+    dead.
     """
 
     HELLO_RECEIVED = auto()  # earlier messages of the session's engine may still be unread

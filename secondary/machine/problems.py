@@ -156,7 +156,7 @@ def secondary_vm_lost(epoch: int | None, cause: str, *, boots: bool = False) -> 
 
 
 def checkpoint_outdated(lost: Problem) -> Problem:
-    """Return why a failover waits for an operator, after secondary_vm_lost()."""
+    """Return why a failover waits for an operator: the secondary VM is `lost`, and the checkpoint is outdated."""
     return Problem(
         lost.code,
         lost.message,

@@ -1,7 +1,7 @@
-"""What becomes of a guest's replica after an internal error in its driver. Pure.
+"""Decides whether a guest's replica is kept after an internal error in its driver. Pure.
 
-The failed state machine may have stopped in the middle of a transition. So each decision needs the stored record, and
-that machine can only object.
+The failed state machine may have stopped in the middle of a transition. So each decision rests on the stored record.
+The failed machine's state can forbid an action, but is never enough to permit one.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from checkpointd.wire.messages import Hello
 
 
 def is_replica_current(failed: MachineState, record: Ownership, hello: Hello, intact_epoch: int | None) -> bool:
-    """Return whether the replica is the last acked epoch, and no later term has superseded it. `hello`: of its last
-    session. `intact_epoch`: what the image contains after all jobs have ended; None: no complete epoch.
+    """Return whether the replica is the last acked epoch, and no later term has superseded it. `hello` is that of the
+    failed machine's last session. `intact_epoch` is the epoch in the replica's memory after all jobs have ended, or
+    None if it has no complete epoch.
     """
     if intact_epoch is None or intact_epoch != failed.session.replica_epoch or failed.state in PROMOTED:
         return False
@@ -30,9 +31,9 @@ def may_be_failing_over(failed: MachineState) -> bool:
 
 
 def may_report_no_replica(record: Ownership, key: str, hello: Hello) -> bool:
-    """Return whether the primary with this public key may release its output, provided that the replica is dropped. No
-    fence, claim or promotion may have begun in its term. In a cluster, the disks may count as up to date, so the owner
-    has to time out and begin another term.
+    """Return whether the primary with the public `key` may be informed that the replica is dropped, which lets it
+    release its output. That requires that no fence, claim or promotion has begun in its term. It is never allowed in a
+    cluster: the disks here may count as up to date, so the owner has to time out and begin another term.
     """
     if arbiter_of(record).boots_from_disks:
         return False

@@ -48,7 +48,7 @@ class EpochAcceptance(Enum):
 class SessionState:
     """The current session and its epochs. The previous session's replica is kept until this one commits an epoch.
 
-    An epoch counts as acked from its Commit on. Its ack may leave later, which is the same as a delay in the network.
+    An epoch counts as acked once its Commit is issued. The ack may leave later, as if the network had delayed it.
     """
 
     number: int | None = None  # None: no session has started in this process
@@ -84,7 +84,7 @@ class SessionState:
 
     @property
     def dropped_epoch(self) -> int | None:
-        """See HeartbeatAck.dropped_epoch."""
+        """The last acked epoch (0: none) while there is no replica, otherwise None. See HeartbeatAck.dropped_epoch."""
         return self.acked if self.replica_epoch is None else None
 
     @property
@@ -123,7 +123,7 @@ class ExitProgress:
 
 
 class MachineState:
-    """All that SecondaryMachine stores. Only SecondaryMachine changes it."""
+    """The data of one guest's SecondaryMachine, with read-only queries. Only SecondaryMachine changes it."""
 
     def __init__(self, policy: FailoverPolicy, record: Ownership) -> None:
         self.state = SecondaryState.WAITING
@@ -134,15 +134,15 @@ class MachineState:
         self.peer = PeerState()
         self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
         self.exit = ExitProgress()
-        self.record = record  # the last one that was stored or obeyed
+        self.record = record  # the last ownership record that was stored or applied
         self.arbiter = arbiter_of(record)(policy)
         self.up_to_date = UpToDateFlag(is_set=record.up_to_date)
         self.held = False  # from the arbiter's Hold until its Resume or Claim
         self.claim: Claim | None = None  # in `claiming` and `claimed`
         self.override: tuple[Problem, ...] | None = None  # the defects that `failover --force` has accepted
         self.writing: RecordWrite | None = None  # in progress; there is one at a time
-        self.failure: Problem | None = None  # the last one of a step from the claim to the start
-        self.retry_ns: int | None = None  # of that step; None: it is not delayed
+        self.failure: Problem | None = None  # the last failure of a step between the claim and the guest's start
+        self.retry_ns: int | None = None  # when to retry that step; None: it is not delayed
         self.deferred: list[SecondaryEvent] = []  # events that wait for the end of `peer-lost`, a hold or a write
         self.suspect: Problem | None = None  # a violated invariant, because of which the replica may be corrupt
 
@@ -175,7 +175,9 @@ class MachineState:
 
     @property
     def defect(self) -> Problem | None:
-        """The most serious of the defects, or else a claim's expired proof, with advice for the operator."""
+        """The replica's most serious defect, or else the expiry of a forced claim's override; None if neither applies.
+        The problem includes advice for the operator.
+        """
         if self.suspect:
             return problems.replica_suspect(self.session.replica_epoch, self.suspect)
         if lost := self.session.outdated:
@@ -184,7 +186,7 @@ class MachineState:
 
     @property
     def overridden(self) -> bool:
-        """Whether an operator's override applies. It does not cover a later defect."""
+        """Whether `failover --force` is in effect, and has accepted exactly the replica's present defects."""
         return self.override is not None and self.override == self.defects
 
     @property
@@ -193,7 +195,7 @@ class MachineState:
 
     @property
     def report(self) -> Standby:
-        """The facts for the arbiter's decisions."""
+        """A summary of this machine's state, on which the arbiter bases its decisions."""
         peer = self.peer
         return Standby(
             state=self.state,
@@ -211,7 +213,7 @@ class MachineState:
 
     @property
     def muted(self) -> bool:
-        """Whether no primary may get any message."""
+        """Whether the arbiter forbids all messages to a primary, as it does in a cluster after a claim."""
         return self.arbiter.mutes(self.record)
 
     @property
@@ -231,8 +233,8 @@ class MachineState:
 
     @property
     def may_ack_output(self) -> bool:
-        """Whether an output ack may be sent. It is a promise like an epoch's ack, so it stops wherever acks do, and as
-        soon as a failover is considered.
+        """Whether an output ack may be sent. It is as binding as an epoch's ack, so it needs a sound replica in
+        `standby` that accepts epochs, with no handover, lost secondary VM or write of the record in progress.
         """
         healthy = self.state is SecondaryState.STANDBY and self.accepts_epochs and not self.suspect
         return healthy and not (self.writing or self.handover or self.session.vm_lost)
@@ -244,14 +246,15 @@ class MachineState:
 
     @property
     def is_promoting_vm(self) -> bool:
-        """Whether the secondary VM's disk overlay may have been merged. From then on only the steps of the failover
-        report the VM's end, because only they can tell whether the volumes still belong to the checkpoint.
+        """Whether a claim has begun with the secondary VM as the copy to promote, so that its disk overlay may have
+        been merged. From then on only the steps of the failover report the VM's end, because only they can determine
+        whether the volumes still belong to the checkpoint.
         """
         return self.promotes_vm and self.has_claimed
 
     @property
     def failed_over(self) -> bool:
-        """Whether this host owns the guest's term: the guest runs here, did, or will."""
+        """Whether the guest has failed over to this host: it runs here, has run here, or is being started."""
         return self.state in PROMOTED or self.state in STARTING
 
     @property
@@ -308,8 +311,8 @@ class MachineState:
         return False
 
     def not_ready(self, stall: Problem | None, host_problem: Callable[[], Problem | None]) -> Problem | None:
-        """Return why a guest that should be protected could not fail over now. `stall`: of this host's storage.
-        `host_problem` returns what else would prevent the promotion of a sound replica.
+        """Return why a guest that should be protected could not fail over now, or None. `stall` describes hung storage
+        on this host. `host_problem` returns what else would prevent the promotion of a sound replica.
         """
         abandoned = self.peer.unreachable_ns and self.committed is None
         if abandoned and self.state in (SecondaryState.SYNCING, SecondaryState.INVALIDATED):

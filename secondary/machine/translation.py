@@ -9,7 +9,9 @@ from checkpointd.wire import messages
 
 
 def contact_event(message: messages.Message, session: int, now_ns: int) -> ev.MessageReceived | ev.EngineLostReceived:
-    """Return the first event for any message of `session`: what it proves about the engine."""
+    """Return the first event for a control message of `session`: EngineLostReceived for a supervisor's ENGINE_LOST, and
+    MessageReceived for any other message, which proves that the engine is alive.
+    """
     if not isinstance(message, messages.EngineLost):
         return ev.MessageReceived(session)
     running = message.guest is messages.GuestCondition.RUNNING

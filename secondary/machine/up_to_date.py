@@ -1,8 +1,9 @@
-"""Keeps Ownership.up_to_date true to the session. Pure. Compare DRBD's user guide, "Dealing with outdated data".
+"""Decides when the standby sets and clears Ownership.up_to_date. Pure.
 
 The flag lets a cluster boot the guest from this host's disks. So it is stored after the first epoch is durable, and
-before its ack. It is cleared before any reply leaves that could let the owner release output without an ack, and
-before the guest boots again. So it outlasts a shutdown whose last writes have arrived.
+before that epoch's ack. It is cleared before any reply that could let the owner release output without an ack, and
+before the guest boots again. It stays set after a shutdown whose last writes have arrived. Compare DRBD's user guide,
+"Dealing with outdated data".
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from checkpointd.secondary.machine import events as ev
 
 
 class _Flag(Enum):
-    """What is on stable storage. A write that is in progress or has failed may have taken effect."""
+    """The up-to-date flag's state on stable storage. In SETTING and CLEARING, either value may be stored."""
 
     CLEAR = auto()
     SETTING = auto()
@@ -23,7 +24,7 @@ class _Flag(Enum):
 
 
 class UpToDateFlag:
-    """The flag of one term."""
+    """Tracks the up-to-date flag of one term, and withholds replies to the primary while it is being cleared."""
 
     def __init__(self, *, is_set: bool = False) -> None:
         self._flag = _Flag.SET if is_set else _Flag.CLEAR
@@ -46,7 +47,9 @@ class UpToDateFlag:
             self._flag = _Flag.CLEARING
 
     def next_write(self, term: int, epoch: int) -> SetUpToDate | None:
-        """Return the write that is due, if no other is in progress. `epoch`: that of the replica."""
+        """Return the record write that sets or clears the flag, or None if none is due. Call this only while no other
+        write is in progress. `epoch` is the replica's epoch.
+        """
         if self.retry_ns is not None or self._flag in (_Flag.CLEAR, _Flag.SET):
             return None
         return SetUpToDate(term, True, epoch) if self._flag is _Flag.SETTING else SetUpToDate(term, False)
