@@ -38,7 +38,7 @@ class ComparatorLimits:
 
 
 class _DatagramFlow:
-    """The datagrams of one flow. The interface is that of TcpStream."""
+    """Compares the two VMs' datagrams of one flow, in order. It has the same interface as TcpStream."""
 
     __slots__ = ("_primary_count", "_unmatched", "progress", "size")
 
@@ -96,7 +96,9 @@ class _Comparison:
         self.accepting = False
 
     def primary_output(self, record: FeedRecord, packet: Packet) -> None:
-        """Queue a frame. Call this before the frame enters the history, which must describe the base checkpoint."""
+        """Queue an output frame of the primary VM for comparison. Call this before the frame enters the connections'
+        history, which must still describe the base checkpoint.
+        """
         if not self.accepting:
             return
         if record.number != self.matched + len(self._pending) + 1:
@@ -161,7 +163,9 @@ class _Comparison:
                 yield interface, receiver
 
     def syn_received(self, connection: _Connection, syn: Segment) -> None:
-        """Note a peer's SYN. The VM's answer would show a reuse of the ports too, but its capture may be lost."""
+        """Record a peer's SYN, and mark the connection as reopened unless the SYN is a duplicate. The secondary VM's
+        reply would show the reuse of the ports too, but that frame may be lost.
+        """
         stream = self._stream(connection)
         if stream is not None and not stream.is_opened_by(syn):
             stream.reopened = True
@@ -193,7 +197,9 @@ class _Comparison:
         return flow
 
     def advance(self) -> None:
-        """Count the oldest pending frames, as far as they match."""
+        """Compare the primary VM's oldest pending frames, and count each match. Stop at a frame that has to wait or
+        that diverges, or after _MATCHED_MAX frames.
+        """
         pending, self.may_advance = self._pending, False
         for _ in range(min(len(pending), _MATCHED_MAX)):
             packet, flow, cost, _ = pending[0]
@@ -238,7 +244,7 @@ class Comparator:
         self._limits = limits or ComparatorLimits()
         self._closed: dict[int, int] = {}  # the output epoch that each recent checkpoint closed
 
-        # Records are *processed* in order. Those of an output epoch wait while a VM could still start before it.
+        # Records are *processed* in order. An output epoch's records wait while a VM could start from an earlier base.
         self._waiting: deque[FeedRecord] = deque()
         self._records_size = 0  # of those that wait, or are among the steps
         self._processed = -1  # the highest output epoch whose records do not wait
@@ -288,7 +294,7 @@ class Comparator:
         self._input_size = 0
 
     def record(self, record: FeedRecord) -> None:
-        """Process the next record of the packet feed. It is lost if the unprocessed ones exceed their limit."""
+        """Process the next record of the packet feed. A frame is dropped while queued records exceed the limit."""
         if record.kind is RecordKind.CHECKPOINT:
             self._checkpoint(record.number, record.output_epoch)
         elif self._records_size <= self._limits.size:
@@ -306,14 +312,16 @@ class Comparator:
         self.resume()
 
     def tick(self, now_ns: int, interval_ns: int) -> None:
-        """Diverge if the primary VM has not sent what the secondary VM had sent at a tick `interval_ns` ago."""
+        """Queue a check for output that only the secondary VM has sent. It is a divergence if the primary VM has not
+        sent the same within `interval_ns`.
+        """
         # After the next checkpoint, the primary VM's output is no longer compared.
         if self._comparison and self._base == max(self._closed):
             self._steps.append(partial(self._comparison.tick, now_ns, interval_ns))
         self.resume()
 
     def resume(self) -> None:
-        """Run steps until there is none, or no time."""
+        """Run the queued steps in order, until none is left or `has_time` returns False."""
         while self._has_time():
             if self._comparison and self._comparison.may_advance:
                 self._comparison.advance()
@@ -360,7 +368,8 @@ class Comparator:
     def _replay_unacknowledged(self, comparison: _Comparison, closed: int) -> None:
         """Queue the TCP segments that may have been in the guest's receive ring, which a restored guest discards.
 
-        An omission costs a checkpoint, but a wrong replay executes a request twice. So each needs the history's proof.
+        An omission costs a checkpoint, but a wrong replay executes a request twice. So a segment other than a reset is
+        replayed only if its connection's history proves that to be harmless.
         """
         if comparison is not self._comparison:
             return

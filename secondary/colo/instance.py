@@ -20,7 +20,7 @@ class VmEndedError(HypervisorError):
 
 
 def log_bug(uuid: str) -> None:
-    """Log the exception that is being handled."""
+    """Log the exception that is being handled as a bug in COLO mode, with its traceback."""
     log.exception("%s: Unexpected error in COLO mode. Replication continues. %s", uuid, BUG_HINT)
 
 
@@ -31,7 +31,7 @@ class VmInstance:
     """
 
     def __init__(self, uuid: str, vm: SecondaryVm, overlay: DiskOverlay | None, replica: ReplicaView) -> None:
-        """Takes ownership of `vm` and `overlay`. Close this before `replica`."""
+        """Take ownership of `vm` and `overlay`. The caller has to close this instance before `replica`."""
         self.vm = vm  # the main thread uses its non-blocking methods
         self.overlay = overlay  # None: the guest has no disks
         self._uuid = uuid
@@ -77,7 +77,7 @@ class VmInstance:
             return self.vm.promote(info)
 
     def interrupt(self) -> None:
-        """Make a rollback fail soon. Never blocks."""
+        """Interrupt a rollback of the VM, so that it fails soon. Never blocks."""
         if not self._closed:
             self.vm.interrupt()
 

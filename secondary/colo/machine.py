@@ -47,7 +47,7 @@ class VmPhase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class VmRequested:
-    """The session's primary has sent COLO_REQUEST, or with the attempt None has changed to Remus mode."""
+    """The session's primary has sent COLO_REQUEST. If `attempt` is None, it has changed to Remus mode instead."""
 
     attempt: int | None  # 0: no VM
     now_ns: int = 0
@@ -55,7 +55,7 @@ class VmRequested:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaChanged:
-    """The guest's SecondaryMachine has handled an event."""
+    """The guest's SecondaryMachine has handled an event, so the state of the replica may have changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class RolledBack:
 
 @dataclass(frozen=True, slots=True)
 class VmReady:
-    """The VM that is being compared accepts input."""
+    """The secondary VM has resumed after its rollback, and now accepts input."""
 
     rollback_ns: int  # since the start of its rollback
 
@@ -120,12 +120,12 @@ class StopComparison:
 
 @dataclass(frozen=True, slots=True)
 class PauseVm:
-    """Stop the VM, which gets no more input, so that its connections do not time out and its overlay does not fill."""
+    """Pause the secondary VM. It gets no more input, so its connections would time out and its overlay could fill."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReportEnd:
-    """Pass SecondaryVmEnded to the guest's SecondaryMachine."""
+    """Report the end of the secondary VM to the guest's SecondaryMachine, as SecondaryVmEnded."""
 
     text: str
 
@@ -139,7 +139,9 @@ VmInstruction = OpenVm | RollBack | StartComparison | StopComparison | PauseVm |
 
 
 class SecondaryVmMachine:
-    """handle() takes an event and returns instructions. Pass ReplicaChanged after each event of `replica`."""
+    """Decides when one guest's secondary VM is created, rolled back, compared, paused and destroyed. handle() takes an
+    event and returns instructions. Pass ReplicaChanged after each event of `replica`, the guest's own machine.
+    """
 
     def __init__(self, replica: MachineState) -> None:
         self.phase = VmPhase.NONE
@@ -156,7 +158,7 @@ class SecondaryVmMachine:
 
     @property
     def is_active(self) -> bool:
-        """Whether ReplicaChanged can have an effect. False in Remus mode."""
+        """Whether the primary uses COLO, or a secondary VM still exists. Otherwise ReplicaChanged has no effect."""
         return self.attempt is not None or self.phase is not VmPhase.NONE
 
     @property
@@ -170,15 +172,15 @@ class SecondaryVmMachine:
         return self.phase in (VmPhase.COMPARING, VmPhase.PAUSED) and not self._replica.is_promoting_vm
 
     def delays_switchover(self, now_ns: int, *, preparing: bool) -> bool:
-        """Return whether COLO has just ended, and the replica is not back in a domain. The guest would be down
-        meanwhile. `preparing`: that domain is being built.
+        """Return whether a switchover should wait, because COLO has just ended and the replica has no paused domain
+        yet. The guest would otherwise be down while that domain is built. `preparing`: it is being built now.
         """
         if self._replica.peer_fitness.fault:  # an unfit primary may never send the checkpoint that ends COLO
             return False
         return now_ns < self._switchover_by_ns and (preparing or self.phase is not VmPhase.NONE)
 
     def report(self) -> ColoReport:
-        """Return the state for the primary."""
+        """Return the secondary VM's state as a message for the primary."""
         state = self._reported_state()
         return ColoReport(
             self.attempt or 0,
@@ -270,7 +272,7 @@ class SecondaryVmMachine:
         return [StartComparison(self.base)]
 
     def _leave(self, phase: VmPhase) -> list[VmInstruction]:
-        """Enter a phase in which the VM is not compared."""
+        """Enter `phase`, in which the VM is not compared. Return StopComparison if it was being compared."""
         out: list[VmInstruction] = [StopComparison()] if self.phase is VmPhase.COMPARING else []
         self.phase, self.ready, self._divergence = phase, False, None
         return out

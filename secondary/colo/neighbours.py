@@ -27,7 +27,7 @@ _Value = TypeVar("_Value")
 
 
 class _Table(OrderedDict[_Key, _Value]):
-    """Keeps the `limit` entries that were put last."""
+    """A dictionary that keeps only the `limit` entries that were most recently stored with put()."""
 
     def __init__(self, limit: int) -> None:
         super().__init__()
@@ -41,13 +41,14 @@ class _Table(OrderedDict[_Key, _Value]):
 
 
 class NeighbourProxy:
-    """Reconstructs the primary VM's neighbour cache from the packet feed, and answers from it. Pure.
+    """Reconstructs the primary VM's neighbour cache from the packet feed, and answers the secondary VM's address
+    requests from it. Pure.
 
     The source MAC address of an IP packet is not used: a VRRP router does not send from the address that it advertises.
     """
 
     def __init__(self, limit: int, send: Callable[[int, bytes], None]) -> None:
-        """`limit`: entries in each table. `send(interface, frame)` queues input for the secondary VM."""
+        """Create empty tables of up to `limit` entries. `send(interface, frame)` queues input for the secondary VM."""
         self._send = send
         self._bindings = _Table[bytes](limit)  # the MAC addresses of neighbours
         self._next_hops = _Table[bytes](limit)  # the destination MAC of the primary VM's last packet; takes precedence
@@ -67,7 +68,9 @@ class NeighbourProxy:
             self._answer(key, binding.mac)
 
     def primary_request(self, interface: int, solicited: Station) -> None:
-        """Record an address request of the primary VM. A unicast one shows its cache entry."""
+        """Record an ARP request or neighbour solicitation of the primary VM. A unicast request reveals the MAC address
+        in that VM's cache, and any other shows that it has none.
+        """
         if _is_unicast(solicited.mac):
             self.learn(interface, solicited)
             return
@@ -119,8 +122,8 @@ class NeighbourProxy:
                 self._answer(key, min(macs, key=lambda mac: (link, mac) in self._vm_macs), inferred=True)
 
     def end_run(self, waiting: Iterable[tuple[int, Station]]) -> None:
-        """Correct each wrong or missing answer that has caused a mismatch, and forget the VM. `waiting`: as in
-        vm_request().
+        """End the secondary VM's run: correct the tables where a wrong or missing answer has caused a mismatch, and
+        clear the state of that run. `waiting`: the interface and receiver of the primary VM's unmatched packets.
         """
         corrections = {}
         for interface, receiver in waiting:
@@ -148,7 +151,7 @@ class NeighbourProxy:
         return any(each == mac and key[0] == link for key, each in reversed(self._next_hops.items()))
 
     def _may_be_routed(self, key: _Key) -> bool:
-        """Return False if the primary VM is known to send to this destination directly."""
+        """Return whether packets to this IP address may go through a gateway: it is not known to be a neighbour."""
         return key not in self._answers and self._bindings.get(key) != self._next_hops.get(key)
 
     def _answer(self, key: _Key, mac: bytes, *, inferred: bool = False) -> None:

@@ -54,16 +54,18 @@ class SentState(NamedTuple):
     def is_continued_by(self, segment: Segment) -> bool:
         """Return whether a segment belongs to this connection, rather than to a later one with the same ports.
 
-        The record of the later connection's SYN may have been lost, so this requires an exact match of 32 bits.
+        The record of the later connection's SYN may have been lost, so the segment's sequence or ack number must match
+        exactly.
         """
         if segment.flags & SYN:
             return self.syn == (segment.seq, segment.ack) and segment.path == self.last.path
         return segment.seq == self.end or segment.ack == self.last.ack or end_of(segment) == self.end
 
     def permits_replay(self, segment: Segment) -> bool:
-        """Return whether a peer's segment is unacknowledged, and harmless if the guest has processed it already.
+        """Return whether a peer's segment may be replayed to the secondary VM: it is unacknowledged, and harmless if
+        the guest has processed it already.
 
-        An open connection discards a duplicate. But the guest may have closed this one, even without a record of that.
+        An open connection discards a duplicate. But the guest may have closed this one, even if no record shows that.
         """
         if self.last.flags & SYN or distance(segment.seq, self.last.ack) < 0:
             return False
@@ -75,7 +77,7 @@ class SentState(NamedTuple):
 
 
 def summarize(state: SentState | None, segment: Segment) -> SentState:
-    """Return the state after the primary VM has sent a segment other than a reset."""
+    """Return a connection's summary, updated with a segment of the primary VM. The segment must not be a reset."""
     vlan, source, destination, path, seq, ack, flags, sacks, payload = segment
     end = end_of(segment)
     last = (
@@ -101,8 +103,9 @@ def summarize(state: SentState | None, segment: Segment) -> SentState:
 
 
 def _reset_after(reset: int | None, segment: Segment) -> int | None:
-    """Return the sequence number at which a VM has reset the connection, once it has also sent `segment`; None: it has
-    not. A reset without an ack only answers a stray segment, and replaces no earlier one.
+    """Return the sequence number at which a VM has reset the connection, or None if `segment`, its latest, is not a
+    reset. `reset` is the previous result. A reset without an ack only answers a stray segment, and so does not replace
+    an earlier reset.
     """
     if not segment.flags & RST:
         return None
@@ -138,7 +141,9 @@ class _Ranges:
 
 
 class TcpStream:
-    """One connection of the secondary VM, from its base checkpoint on. `size` is the memory it holds, in bytes."""
+    """Records the secondary VM's segments on one TCP connection since its base checkpoint, and compares the primary
+    VM's segments with them. `size` is the memory that it holds, in bytes.
+    """
 
     __slots__ = (
         "_acked", "_chunks", "_data_end", "_end", "_fin", "_incomparable", "_paths", "_primary_end", "_primary_reset",
@@ -166,11 +171,11 @@ class TcpStream:
 
     @property
     def progress(self) -> int | None:
-        """How far the secondary VM has sent; for is_followed()."""
+        """The position after the secondary VM's last payload or FIN, for is_followed(); None if it has sent neither."""
         return self._data_end
 
     def is_followed(self, progress: int | None) -> bool:
-        """Return whether the primary VM has sent as far as `progress`, and has also sent any reset."""
+        """Return whether the primary VM has sent up to `progress`, and has also sent any reset of the secondary VM."""
         if self._incomparable or self._reset not in (None, self._primary_reset):
             return False
         end = self.base.end if self._primary_end is None and self.base else self._primary_end
@@ -232,7 +237,8 @@ class TcpStream:
     def compare(self, segment: Segment) -> Verdict:
         """Decide whether the secondary VM could have sent this segment of the primary VM.
 
-        Equal bytes are freed, and count as equal from then on. So call this for no later segment until it has matched.
+        Bytes that match are freed, and count as equal from then on. So do not pass a later segment until this one has
+        matched.
         """
         _, _, _, path, seq, ack, flags, sacks, payload = segment
         if flags & RST:
@@ -270,12 +276,14 @@ class TcpStream:
         return Verdict.MATCH
 
     def _is_uncompared(self, start: int, end: int) -> bool:
-        """Return whether a range overlaps a chunk."""
+        """Return whether the range overlaps payload of the secondary VM that has not been compared yet."""
         index = bisect_right(self._chunks, start, key=_END_OF_CHUNK)
         return index < len(self._chunks) and self._chunks[index][0] < end
 
     def _inherit(self, segment: Segment) -> None:
-        """Add what the base checkpoint contains, if this segment of the primary VM proves that it is its connection."""
+        """Count what the primary VM sent before the base checkpoint as sent by the secondary VM too. This happens once,
+        when a `segment` of the primary VM proves that the checkpoint has the same connection.
+        """
         base = self.base
         if base is None or self._sent.edges[:1] == [_BEGINNING] or not base.is_continued_by(segment):
             return
@@ -304,7 +312,9 @@ class TcpStream:
         return self._end + distance(seq, self._end)
 
     def _consume(self, start: int, end: int, payload: bytes) -> bool:
-        """Compare a payload with the chunks that overlap it. Frees the overlap and returns True if they are equal."""
+        """Compare the primary VM's payload with the secondary VM's stored bytes at the same positions. If they are
+        equal, free those bytes and return True.
+        """
         chunks = self._chunks
         first = last = bisect_right(chunks, start, key=_END_OF_CHUNK)
         rest = []

@@ -11,9 +11,10 @@ from typing import Final
 SHARE_DIVISOR: Final = 2
 # The size of a bucket. It leaks for at least two ticks, and so does not empty while its guest waits for one.
 BURST_NS: Final = 50_000_000
-# Used without the bucket ever being empty. The most records that a rollback queues take about a second.
+# The time that a guest may use without its bucket ever being empty.
+# The most records that a rollback queues take about a second.
 OVERUSE_NS: Final = 3_000_000_000
-OVERUSE_TURNS: Final = 10  # at least; a host does not stall in so many consecutive ones
+OVERUSE_TURNS: Final = 10  # the fewest turns that make an overuse; a host does not stall in so many in a row
 
 
 @dataclass(slots=True)
@@ -23,11 +24,11 @@ class _Bucket:
 
 
 class TimeShares:
-    """A leaky bucket for each guest. All that are not empty leak at the same rate."""
+    """Limits each guest's time for comparisons with a leaky bucket. All non-empty buckets leak at the same rate."""
 
     def __init__(self) -> None:
         self._buckets: dict[str, _Bucket] = {}  # by UUID; none is empty
-        self._leaked_ns = 0  # until when
+        self._leaked_ns = 0  # the time up to which the buckets have leaked
 
     def may_run(self, uuid: str, now_ns: int) -> bool:
         """Return whether the guest is within its share. Call this at the start of each turn."""

@@ -1,4 +1,4 @@
-"""Runs the drills of a secondary, one at a time, on the server thread. The drill thread has their blocking steps."""
+"""Runs a secondary's drills, one at a time, on the server thread. Their blocking steps run on the drill thread."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ class _Drill:
 
 
 class DrillDriver:
-    """Connects each drill's machine to its steps, its command and the guests. Only poll() is for another thread."""
+    """Runs each drill's state machine and its steps, and reports the progress to the `checkpointd drill` command. Only
+    poll() may be called from another thread than the server thread.
+    """
 
     def __init__(self, host: Host, guests: Guests) -> None:
         self._host, self._guests = host, guests
@@ -86,7 +88,9 @@ class DrillDriver:
         return shortage
 
     def poll(self, client: HostIdentity, probe_status: int | None) -> DrillProgress:
-        """Handle a PollDrill. Raises DrillAbortedError."""
+        """Return the progress of the drill that the process `client` has started. `probe_status` is the probe's exit
+        status, once it has exited. Raises DrillAbortedError if the drill is unknown, as after a restart.
+        """
         drill = next((each for each in list(self._recent) if each.client == client), None)
         if drill is None:
             raise DrillAbortedError("The secondary has restarted, which has aborted the drill. Repeat the command.")
@@ -119,13 +123,13 @@ class DrillDriver:
             self._handle(self._current, change)
 
     def release_memory(self, name: str) -> bool:
-        """Abort the drill, because the replica of the guest `name` does not fit. Return whether there is one."""
+        """Abort a running drill, because guest `name` needs memory for its replica. Return whether one was running."""
         if drill := self._current:
             self._handle(drill, m.abort(f"The replica of {name} needs the copy's memory."))
         return drill is not None
 
     def close(self) -> None:
-        """Remove the copy, and join the thread. Idempotent."""
+        """Interrupt a running drill, remove its copy of the guest, and join the drill thread. Idempotent."""
         self._events.disconnect()
         drill, self._current = self._current, None
         if drill:

@@ -35,12 +35,12 @@ _AFTER_THE_TEST: Final = (DrillPhase.REMOVING, DrillPhase.RECORDING, DrillPhase.
 
 
 def failure(cause: object) -> Problem:
-    """Return the problem of a drill which has shown that a failover may not work."""
+    """Return the problem for a failed drill: `cause` shows that a failover may not work."""
     return Problem("drill-failed", sentence(cause), "See `checkpointd runbook drill-failed`.")
 
 
 def abort(cause: str) -> Problem:
-    """Return the problem of a drill that has ended without evidence. `cause`: complete sentences."""
+    """Return the problem for an aborted drill, which shows nothing about a failover. `cause`: complete sentences."""
     return Problem("drill-aborted", cause, "See `checkpointd runbook drill-aborted`.")
 
 
@@ -106,7 +106,7 @@ class DrillMachine:
         self._problem: Problem | None = None
 
     def handle(self, event: Event, now_ns: int) -> DrillPhase | None:
-        """Return the phase that the event starts, if any."""
+        """Handle an event, and return the phase that it starts, or None if the phase is unchanged."""
         if self.phase not in _AFTER_THE_TEST and (problem := self._problem_of(event, now_ns)):
             self._problem, phase = problem, DrillPhase.REMOVING
         elif (phase := self._advance(event, now_ns)) is self.phase:
@@ -131,7 +131,9 @@ class DrillMachine:
         return None
 
     def _precedence(self, change: StateChange) -> Problem | None:
-        """A drill needs its guest in `standby`, and must not compete with the start of any other guest."""
+        """Return the problem with which a guest's state change ends the drill, if it does. A drill needs its own guest
+        in `standby`, and must not compete with the start of any other guest.
+        """
         if change.uuid != self._uuid:
             taking_over = change.state in TAKING_OVER
             return abort(f"This host is taking {change.guest or change.uuid} over.") if taking_over else None

@@ -1,4 +1,4 @@
-"""Stores each guest's last drill that has passed or failed on this host, in drills/UUID.json."""
+"""Stores the result of each guest's last passed or failed drill on this host, in drills/UUID.json."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ log = logging.getLogger(__name__)
 
 
 class DrillResults:
-    """The stored results. One thread stores, and any may read. Errors are logged: no failover depends on the files."""
+    """Each guest's last drill result, in memory and in a file. One thread stores results, and any may read them. File
+    errors are only logged, because no failover depends on the files.
+    """
 
     def __init__(self, host_dir: Path) -> None:
         self._directory = host_dir / "drills"

@@ -38,7 +38,9 @@ class DrillSteps:
     # ------------------------------------------------------------ on any thread, without blocking
 
     def problem(self) -> Problem | None:
-        """Return why the copy has lost its snapshot or its overlay. That explains any later failure of the copy."""
+        """Return why the drill's snapshot or disk overlay has become unusable, or None. Such a problem is the real
+        cause of any later failure of the drill's copy.
+        """
         disks, overlay = self.snapshot.disks, self._overlay
         excess = f"more than {format_size(self._settings.buffer)} of its disks. Increase --buffer"
         if disks and disks.error:
@@ -68,7 +70,7 @@ class DrillSteps:
         return self.problem() or event
 
     def copy(self) -> Event:
-        """Create the copy, and fill its memory."""
+        """Create the drill's copy of the guest, and fill its memory from the replica's snapshot."""
         snapshot = self.snapshot
         snapshot.wait_attached()
         self._overlay = DiskOverlay(snapshot.disks, self._settings.buffer) if snapshot.disks else None
@@ -100,7 +102,7 @@ class DrillSteps:
         return Resumed(evidence)
 
     def confirm(self) -> Event:
-        """Check the volumes as a failover does, and that the copy still runs."""
+        """Check the volumes as a failover does, and check that the drill's copy still runs."""
         assert self._copy is not None, "copy() has set it"
         failpoints.point("drill.probed")
         if problem := self._verify_volumes():
@@ -110,7 +112,7 @@ class DrillSteps:
         return Confirmed()
 
     def remove(self) -> Removed:
-        """Remove the copy, after interrupt(). May be repeated."""
+        """Destroy the drill's copy and its disk overlay. Call interrupt() first. May be repeated after an error."""
         try:
             failpoints.point("drill.removing")
             if self._overlay is not None:
