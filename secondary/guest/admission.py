@@ -1,4 +1,4 @@
-"""The refusals of a HELLO that precede its session, and the guests that run on this host."""
+"""Helpers for refusing a HELLO before its session starts, and for finding the guests that run on this host."""
 
 from __future__ import annotations
 
@@ -118,6 +118,8 @@ class LocalDomains:
             return {}
 
     def _contains(self, domains: Iterable[DomainInfo], uuid: str, *, promoted: bool) -> bool:
-        """Raises HypervisorError while any domain of this guest is being created or destroyed."""
+        """Return whether one of `domains` is the running guest `uuid`. Raises HypervisorError while any domain of this
+        guest is being created or destroyed.
+        """
         matches = [self._hypervisor.is_guest(info, promoted=promoted) for info in domains if info.uuid == uuid]
         return any(matches)

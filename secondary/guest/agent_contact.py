@@ -1,4 +1,4 @@
-"""Whether this host's agent could complete a failover, according to its polls of the secondary."""
+"""Tracks whether this host's agent could complete a failover, from the agent's polls of the secondary."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ AGENT_DOWN: Final = Problem(
 
 
 class AgentContact:
-    """Thread-safe."""
+    """Keeps the agent's last poll of the secondary. The agent counts as down once that poll expires. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -27,7 +27,7 @@ class AgentContact:
         self._last = poll, self._clock() + poll.valid_ns
 
     def problem(self, uuid: str) -> Problem | None:
-        """Return why the agent is not known to be able to claim this guest now."""
+        """Return why the agent may be unable to claim this guest now, or None if its last poll shows that it can."""
         poll, expires_ns = self._last
         if self._clock() >= expires_ns:
             return AGENT_DOWN

@@ -51,12 +51,14 @@ class VmReadable:
 
 @dataclass(frozen=True, slots=True)
 class TurnDue:
-    """The comparator's last turn has left work, and the other guests have been served since."""
+    """The comparator's next turn is due: its last one has left work, and the other guests have been served since."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverlayLogged:
-    """The disk writes that precede the first `count` of the waiting output acks are durable, if `ok`."""
+    """A sync of the overlay log has ended. If `ok`, the disk writes that precede the first `count` waiting output acks
+    are durable, so those acks may be sent.
+    """
 
     count: int
     ok: bool
@@ -67,7 +69,7 @@ NextEvent = ColoEvent | ev.OutputMatched | ev.SecondaryVmEnded | None
 
 
 class TimeSlice:
-    """Limits a call that checks has_time() before each of its steps. Outside run() there is no time."""
+    """Limits a call to SLICE_NS. The call checks has_time() before each step, which returns False outside run()."""
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
@@ -75,7 +77,7 @@ class TimeSlice:
         self._is_open = False
 
     def run(self, call: Callable[[], None]) -> bool:
-        """Return whether `call` has used all of SLICE_NS."""
+        """Run `call` in a new time slice, and return whether it has used all of SLICE_NS."""
         self._end_ns, self._is_open = None, True
         try:
             call()
@@ -84,7 +86,7 @@ class TimeSlice:
             self._is_open = False
 
     def has_time(self) -> bool:
-        """The slice starts at the first call, so that even the slowest host makes progress."""
+        """Return whether time is left. The slice starts at the first call, so even the slowest host makes progress."""
         if self._end_ns is None:
             self._end_ns = self._clock() + SLICE_NS
         elif self._is_open:
@@ -95,7 +97,7 @@ class TimeSlice:
 class SecondaryVmDriver:
     """Connects one guest's secondary VM to the packet feed. A failure here ends only the attempt at COLO.
 
-    The guest's driver has to handle a returned event before any other.
+    If a method returns an event, the guest's driver has to handle that event before any other.
     """
 
     def __init__(
@@ -154,20 +156,20 @@ class SecondaryVmDriver:
 
     @property
     def delays_switchover(self) -> bool:
-        """See SecondaryVmMachine."""
+        """Whether a switchover should wait for the replica's domain, because COLO has just ended."""
         return self.machine.delays_switchover(self._clock(), preparing=self._worker.is_preparing)
 
     def on_request(self, attempt: int | None, interval_ns: int) -> NextEvent:
-        """See VmRequested. `interval_ns`: the primary's --interval."""
+        """Return the VmRequested event for the primary's request, and store `interval_ns`, its --interval."""
         self._interval_ns = interval_ns
         return colo.VmRequested(attempt, self._clock())
 
     def follow(self) -> NextEvent:
-        """Call this after each event of the guest's machine."""
+        """Return ReplicaChanged if COLO is in use. Call this after each event of the guest's SecondaryMachine."""
         return colo.ReplicaChanged() if self.machine.is_active or self.report.lost else None
 
     def on_feed(self, peer: Peer, header: Header, payload: BytesLike) -> NextEvent:
-        """Handle a FEED of the current session. Raises FrameError."""
+        """Pass the records of a FEED frame of the current session to the comparator. Raises FrameError."""
         try:
             records = [*decode_records(bytes(payload))]
         except ValueError as error:
@@ -183,8 +185,8 @@ class SecondaryVmDriver:
         return self._take_turn(add_records)
 
     def send_output_ack(self, step: ev.SendOutputAck) -> None:
-        """Send an OUTPUT_ACK once the VM's disk writes are durable. If it is lost, or that fails, the next one or a
-        checkpoint releases its frames.
+        """Send an OUTPUT_ACK once the VM's disk writes are durable. If the ack is lost, or the sync of those writes
+        fails, the next output ack or a checkpoint releases its frames.
         """
         assert self._feed is not None, "frames have been compared"
         overlay = self._instance.overlay if self._instance else None
@@ -197,7 +199,7 @@ class SecondaryVmDriver:
             self._log_overlay()
 
     def _log_overlay(self) -> None:
-        """Start one sync for all waiting acks."""
+        """Start one sync of the overlay log, for all output acks that are waiting."""
         count = len(self._waiting_acks)
         self._replica_jobs.submit(lambda: OverlayLogged(count, self._worker.disks.log_overlay()))
 
@@ -218,7 +220,9 @@ class SecondaryVmDriver:
         failpoints.point("secondary.after-output-ack")
 
     def tick(self) -> NextEvent:
-        """Also continues after the VM's input queue was full, or the guest had exceeded its share."""
+        """Run the comparator's timer, and check whether the VM has ended. This also resumes work that has stopped
+        because the VM's input queue was full, or the guest had exceeded its share of time.
+        """
         return self._take_turn(self._tick)
 
     def _tick(self, comparator: Comparator) -> colo.VmFailed | None:
@@ -235,7 +239,7 @@ class SecondaryVmDriver:
             self._execute(colo.PauseVm())
 
     def close(self) -> None:
-        """Join the rollback thread. Call this after ReplicaWorker.close(), which destroys the VM, or interrupt()."""
+        """Join the rollback thread. First call interrupt(), or ReplicaWorker.close(), which destroys the VM."""
         self._jobs.close()
         self._stop_comparison()
 
@@ -260,8 +264,8 @@ class SecondaryVmDriver:
         return None
 
     def _take_turn(self, add_work: Callable[[Comparator], colo.VmFailed | None]) -> NextEvent:
-        """Queue work in the comparator, run it unless the guest has to wait, and return the first result. All time for
-        the guest's frames is spent and charged here.
+        """Call `add_work` to queue work in the comparator, and run that for one turn if the guest is within its share
+        of time. Return the first resulting event. All time for the guest's frames is spent and charged here.
         """
         if self._instance is None or (comparator := self._comparator) is None:
             return None
@@ -291,15 +295,17 @@ class SecondaryVmDriver:
         return self._next_result()
 
     def _charge(self, instance: VmInstance, turn_ns: int) -> bool:
-        """Charge a turn, and the VM's disk requests since the last one, whose threads compete for the interpreter lock.
-        Return whether the guest keeps delaying others.
+        """Charge the guest's share of time for a turn, and for the VM's disk requests since the last turn, whose
+        threads compete for the interpreter lock. Return whether the guest keeps delaying others.
         """
         before_ns, self._disk_ns = self._disk_ns, overlay.cpu_ns if (overlay := instance.overlay) else self._disk_ns
         threads_ns = self._disk_ns - before_ns
         return self._guests.serves_others(self._uuid) and self._shares.charge(self._uuid, turn_ns, threads_ns)
 
     def _next_result(self) -> NextEvent:
-        """Return one result of the comparison that the machines do not have yet. handle() returns the next."""
+        """Return the comparison's next unreported match, divergence or failure as an event, or None. If there are
+        several, handle() returns the next one.
+        """
         instance, comparator, base = self._instance, self._comparator, self.machine.base
         if self.machine.phase is not colo.VmPhase.COMPARING:
             return None

@@ -104,7 +104,7 @@ class GuestDriver:
         last: StateChange | None = None,
         name: str = "",
     ) -> None:
-        """`last`: the last state change of an earlier process."""
+        """Build the guest's state machine from `record`. `last` is the last state change of an earlier process."""
         timeouts, clock = host.timeouts, host.clock
         self.uuid = uuid = record.uuid
         policy = FailoverPolicy(host.options.engine_restart_timeout, min(timeouts.fence_ns, LATE_FENCE_NS))
@@ -213,7 +213,7 @@ class GuestDriver:
         return self._connections.owns(peer.key, header.session, header.term)
 
     def liveness_in(self, scope: HostIdentity) -> PeerLiveness | None:
-        """Return the primary's liveness if its guest runs in this machine or process."""
+        """Return the tracker of the primary's heartbeats if its guest runs in `scope`, a machine or a process."""
         return self._liveness if self._liveness.is_on(scope) else None
 
     def may_need_fence(self, since_ns: int) -> bool:
@@ -221,7 +221,7 @@ class GuestDriver:
         return self.machine.may_need_fence(recent_contact=self._liveness.contact_since(since_ns))
 
     def replica_facts(self, domain: str) -> ReplicaFacts:
-        """Return the facts for a preflight check of `domain` (see identity_of())."""
+        """Return what `checkpointd check` needs from this replica. `domain` is the checked domain's identity_of()."""
         return ReplicaFacts(
             self._connections.protected_from(domain),
             self._connections.replica_lineage,
@@ -259,7 +259,7 @@ class GuestDriver:
         return machine.state, machine.reason, session.resync_reason, self.peer_connected, vm
 
     def build_status(self) -> ReplicaStatus:
-        """Return the status to publish."""
+        """Build the guest's status for publication, and record whether the guest could fail over now."""
         self._ready = False  # if the status cannot be built
         status = self._reporter.status(
             self._connections.hello,
@@ -277,7 +277,7 @@ class GuestDriver:
         return self._reporter.reduced_status(error)
 
     def add_measurements(self, status: ReplicaStatus, age_ns: int) -> ReplicaStatus:
-        """See StatusSource."""
+        """Return `status`, which was published `age_ns` ago, with the current measurements. See StatusSource."""
         hello, vm = self._connections.hello, status.secondary_vm
         return replace(
             self._reporter.with_progress(status, age_ns, self._liveness.detector),
@@ -295,7 +295,7 @@ class GuestDriver:
         )
 
     def unpublished_problem(self) -> Problem | None:
-        """See StatusSource."""
+        """Return why the guest could not fail over now, from current data instead of the published status."""
         return self._not_ready(self._monitor.storage_stall())
 
     def _not_ready(self, stall: Problem | None) -> Problem | None:
@@ -368,8 +368,9 @@ class GuestDriver:
                 self._monitor.check_switchover(self._hello.info)
 
     def _storage_stalled(self, message: messages.Message) -> ev.StorageStalled | None:
-        """Report storage that hangs, and sooner if clients are waiting for it. Those count only while the owner's
-        storage responds, because the replica may otherwise be the better copy.
+        """Return StorageStalled if I/O to the guest's storage hangs, or has delayed an ack for io_stall.CLIENT_WAIT. A
+        delayed ack counts only while the owner's storage responds, because the replica may otherwise be the better
+        copy.
         """
         stall, since_ns = self._worker.disks.calls.oldest(), self._receiver.waiting_since_ns
         if stall is None:
@@ -384,7 +385,7 @@ class GuestDriver:
         return ev.StorageStalled(self._session, str(stall), delays_ack=False) if stall.hung else None
 
     def on_handover(self, peer: Peer, header: Header, fault: Fault | None) -> bool:
-        """Handle a HANDOVER of any session. Return False if it is unanswered, and the ownership record decides."""
+        """Handle a HANDOVER of any session. Return False if the caller has to answer it from the ownership record."""
         if not self.machine.handover:
             failpoints.point("secondary.handover")
             self._handover_ns = self._clock()
@@ -441,7 +442,7 @@ class GuestDriver:
     # ------------------------------------------------------------ timers
 
     def tick(self, now_ns: int) -> None:
-        """Run the timers."""
+        """Run the guest's timers: the failure detector, the disk syncs, the monitors and the state machine's tick."""
         self._run_event(self._tick, now_ns)
 
     def _tick(self, now_ns: int) -> None:
@@ -461,7 +462,7 @@ class GuestDriver:
         self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
 
     def _run_monitors(self, now_ns: int) -> None:
-        """Start the periodic checks that are due, and have what changes without an event published."""
+        """Start the periodic checks that are due. Also republish the status, parts of which change without an event."""
         self._monitors_due_ns, self._status_changed = now_ns + MONITOR_NS, True
         self._volume_monitor.tick(now_ns)
         stall = self._worker.disks.stall
@@ -530,7 +531,7 @@ class GuestDriver:
             event = self._dispatch(event)
 
     def _dispatch(self, event: GuestEvent) -> GuestEvent | None:
-        """Pass an event to the part that it is for. Return the event that follows from it at once, if any."""
+        """Pass an event to the component that handles it. Return the event that follows from it at once, if any."""
         result: GuestEvent | None = None
         match event:
             case AdmissionDone():
@@ -604,7 +605,7 @@ class GuestDriver:
             self._on_state_change(before, machine.state)
 
     def _prepare(self, event: ev.SecondaryEvent) -> ev.SecondaryEvent:
-        """Do the driver's part for the result of a failover's step, and return the event for the state machine."""
+        """Apply the side effects of a probe, a fence or a failed start, and return its event for the state machine."""
         match event:
             case ev.ProbeDone():
                 return replace(event, neighbour_age=self._liveness.neighbour_age())
@@ -805,7 +806,7 @@ class GuestDriver:
     # ------------------------------------------------------------ commands
 
     def await_jobs(self) -> Future[bool]:
-        """Return whether the volumes are closed once the present jobs are done."""
+        """Return a future that completes after the guest's queued jobs, with whether the volumes are then closed."""
         closed = Future[bool]()
         # In this order, because the result of each thread's job may lead to a job of the next.
         self._await_jobs(closed, (self._jobs.replica, self._jobs.fencer, self._jobs.record))
@@ -857,17 +858,17 @@ class GuestDriver:
         return (peer, hello) if peer and hello else None
 
     def disconnect(self) -> None:
-        """Drop the results of all jobs from now on."""
+        """Disconnect this driver from the event queue, so that the results of all its jobs are dropped."""
         self._jobs.events.disconnect()
 
     def on_heartbeat_in_quarantine(self) -> None:
-        """Cancel a fence in progress, as any message of the primary does."""
+        """Record a heartbeat for a quarantined guest, and cancel a fence in progress, as any message would."""
         self._failover.execute(ev.CancelFence())
         self._liveness.on_message()
 
     def stop(self) -> int | None:
-        """After disconnect(), complete the jobs and join the threads, but leave the worker open. Return its
-        `intact_epoch`. Blocks. Errors are logged.
+        """Complete the jobs and join the threads, but leave the worker and its replica open. Return the worker's
+        `intact_epoch`. Call disconnect() first. Blocks. Errors are logged.
         """
         for step in (
             self._receiver.commit_acked,
@@ -890,7 +891,7 @@ class GuestDriver:
         return self._worker.intact_epoch
 
     def inherit(self, failed: GuestDriver, record: Ownership, cause: Problem) -> None:
-        """Continue the session and the replica of a stopped driver, with whose worker this one was built."""
+        """Take over the session and the replica of the stopped driver `failed`. Both drivers must share one worker."""
         assert failed.session is not None, "a replica belongs to a session"
         self._connections.peer, self._connections.hello = peer, hello = failed.session
         self._reporter.address, self._reporter.acked_ns = peer.address, failed._reporter.acked_ns

@@ -19,8 +19,8 @@ MAX_PENDING_HELLOS = 8
 class Connections:
     """Routes replies to a guest's engines. Runs on the server thread.
 
-    The state machine may answer a HELLO much later, or more than once. So no instruction depends on the table of
-    unanswered HELLOs, which only selects the connection: BeginSession carries its HELLO, and that is then kept.
+    The state machine may answer a HELLO much later, or more than once. So the table of unanswered HELLOs only selects
+    the connection for a reply. The session's own HELLO arrives with BeginSession, and is kept separately.
     """
 
     def __init__(self, machine: SecondaryMachine, server: ReplicationServer) -> None:
@@ -40,7 +40,7 @@ class Connections:
         return (self.peer.key, self.hello.session, self.hello.term) == (key, session, term)
 
     def _is_open(self, hello: messages.Hello) -> bool:
-        """Return False once a claim or a later record has ended the session."""
+        """Return whether the session of `hello` is still current. A claim or a later record can end it."""
         return hello.session == self._machine.session.number and not self._machine.muted
 
     def on_hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
@@ -116,17 +116,21 @@ class Connections:
             self._server.send(self.peer, message, session=self.hello.session, term=self.hello.term)
 
     def send_ack(self, ack: messages.Ack) -> None:
-        """Send a part's first ack, on its bulk connection. That may have failed, so send() repeats the ack."""
+        """Send a part's first ack on the bulk connection. That connection may have failed, so any repetition of the ack
+        uses send(), and thus the control connection.
+        """
         if self.bulk_peer and self.hello and self._is_open(self.hello):
             self._server.send_ack(self.bulk_peer, ack, session=self.hello.session, term=self.hello.term)
 
     def reply(self, step: ev.PlainReply) -> None:
-        """Send an instruction's message, as send() does."""
+        """Send the message for a state machine's instruction to the session's primary."""
         if self.hello:
             self.send(translation.to_message(step, self.hello.session))
 
     def protected_from(self, domain: str) -> str:
-        """Return the location of the guest that has a live session, if that is not `domain` (see identity_of())."""
+        """Return the address and name of the domain that has a live session, or "" if there is none or it is `domain`
+        itself (see identity_of()).
+        """
         other = self.hello is not None and identity_of(self.hello.info) != domain
         return self._location() if other and has_live_session(self._machine) else ""
 

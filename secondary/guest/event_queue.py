@@ -17,7 +17,7 @@ from checkpointd.wire.server import ReplicationServer
 
 
 class EventQueue(Generic[Event_contra]):
-    """The server thread's queue, for the events of one recipient, such as a guest's driver."""
+    """Delivers events on the server thread to one recipient, such as a guest's driver."""
 
     def __init__(self, server: ReplicationServer, handle: Callable[[Event_contra | Exception], None]) -> None:
         self._server = server
@@ -32,12 +32,12 @@ class EventQueue(Generic[Event_contra]):
         return not self._queued
 
     def put(self, event: Event_contra | Exception) -> None:
-        """See EventSink. The only method for other threads."""
+        """Queue an event, or a job's exception, for the recipient. This is the only method for other threads."""
         self._queued.append(event)
         self._server.post(self._deliver_next)
 
     def watch(self, fd: int, event: Event_contra) -> None:
-        """Deliver `event` whenever `fd` is readable, and rarely when it is not."""
+        """Deliver `event` when `fd` is readable. Spurious deliveries are possible."""
         if self._connected:
             self._server.watch(fd, partial(self._deliver, event))
             self._watched.add(fd)
@@ -62,7 +62,7 @@ class EventQueue(Generic[Event_contra]):
 
 
 class GuestJobs(Generic[Event_contra]):
-    """The threads of one guest. The events of all their jobs go to `events`."""
+    """The job queues of one guest, each with its own thread. The results of all their jobs go to `events`."""
 
     def __init__(self, uuid: str, records: RecordWriter, events: EventQueue[Event_contra]) -> None:
         self.events = events

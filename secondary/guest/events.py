@@ -1,4 +1,4 @@
-"""The events of a guest's driver: those of its state machine, those of its parts, and the results of its jobs."""
+"""The events that a guest's driver handles: its state machine's, its components', and the results of its jobs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ class ReplyReady:
 
 @dataclass(frozen=True, slots=True)
 class ConflictStored:
-    """A split brain is in the record, so `status` shows it once the refused engine has exited."""
+    """A split brain has been stored in the ownership record, so `refusal` may now be sent. In this order, `status`
+    already shows the split brain when the refused engine exits.
+    """
 
     refusal: ev.SendRefused
 
@@ -46,7 +48,7 @@ class PollDone:
 
 @dataclass(frozen=True, slots=True)
 class JobsDone:
-    """GuestDriver.await_jobs() has waited for all threads but the `remaining` ones."""
+    """One thread has completed the jobs for which GuestDriver.await_jobs() waits. The `remaining` threads are next."""
 
     closed: Future[bool]
     remaining: Sequence[JobQueue[JobsDone]]

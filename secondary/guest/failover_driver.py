@@ -30,7 +30,7 @@ from checkpointd.util.proc import boot_id
 
 @dataclass(frozen=True, slots=True)
 class WritePrepared:
-    """The replica thread has done what must precede `write`, unless there is a `problem`."""
+    """The replica thread has prepared the volumes or the domain for a `write` of the record, or `problem` is set."""
 
     write: ev.StoreClaim | ev.CancelPromotion
     problem: str | None = None
@@ -49,7 +49,7 @@ FailoverInstruction = (
 
 
 class FailoverDriver:
-    """Turns each step into a job. Runs on the server thread, and decides nothing."""
+    """Submits each failover instruction as a job of a guest's thread. Runs on the server thread; decides nothing."""
 
     def __init__(
         self,

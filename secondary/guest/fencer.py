@@ -126,11 +126,12 @@ class Fencer:
     def fence(
         self, attempt: int, term: int, epoch: int, since_ns: int, *, returned: Callable[[], bool] = lambda: False
     ) -> ev.FenceDone:
-        """Stop the old guest, so that `epoch` can be promoted in `term`. The failover record is written first. It
+        """Fence the old guest, so that `epoch` can be promoted in `term`. The failover record is written first. It
         remains after a failure, because the fence may still have stopped the guest.
 
-        `since_ns`: the primary's last message. Only a later power-off counts. If the primary has `returned()`, the
-        fence is not started, or is killed. A killed one counts as failed, because its request may still take effect.
+        `since_ns` is the time of the primary's last message, and only a later power-off counts. Once `returned()` is
+        true, the primary is reachable again, so the fence is not started, or is killed. A killed fence counts as
+        failed, although its request may still take effect.
         """
         failpoints.point("secondary.before-fence")
         if self._fence is None:

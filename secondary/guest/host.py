@@ -1,4 +1,4 @@
-"""What a guest's driver uses of its daemon: the host's resources, and the table of all guests."""
+"""The interfaces through which a guest's driver uses the daemon: the host's resources, and the table of guests."""
 
 from __future__ import annotations
 

@@ -25,7 +25,9 @@ class PeerTimeouts:
 
 
 class PeerLiveness:
-    """Records when the primary and its neighbours last sent a message."""
+    """Records when a guest's primary last sent a message. Also reports that for its *neighbours*: the primaries of the
+    other guests that the same fence would stop.
+    """
 
     def __init__(
         self,
@@ -74,13 +76,13 @@ class PeerLiveness:
 
     @property
     def peer_fitness(self) -> Fitness:
-        """The fitness in a recent heartbeat. Thread-safe."""
+        """The fitness of the primary's host in its last heartbeat; NO_EVIDENCE after the peer timeout. Thread-safe."""
         detector, (fitness, received_ns) = self.detector, self._fitness
         return fitness if detector and self._clock() - received_ns <= detector.timeout_ns else NO_EVIDENCE
 
     @property
     def ignored(self) -> bool:
-        """Whether the engine's messages no longer prove that its host is up."""
+        """Whether the engine's messages are ignored as signs of life, because it has reported its guest's host lost."""
         return self._machine.peer.host_reported_lost
 
     @property
@@ -94,17 +96,21 @@ class PeerLiveness:
         return detector is not None and detector.last_message_ns > since_ns and not self.ignored
 
     def is_on(self, scope: HostIdentity) -> bool:
-        """Return whether the session's guest runs in this machine or process."""
+        """Return whether the session's guest runs in `scope`, which is a machine or a process."""
         return self._host is not None and is_on(self._host, scope)
 
     def neighbours_ns(self) -> int | None:
-        """Return when a neighbour's engine last sent a message; None: all have timed out."""
+        """Return the time of the last message from any other guest's engine on the primary's host, or None if all of
+        those engines have timed out.
+        """
         now_ns = self._clock()
         times = (each.last_message_ns for each in self._detectors() if each.observed_age(now_ns) < each.timeout_ns)
         return max(times, default=None)
 
     def neighbour_age(self) -> Fraction | None:
-        """Return the lowest age of a neighbour's last message, as a share of its timeout."""
+        """Return the age of the last message from another guest's engine on the primary's host, as a share of that
+        engine's timeout. With several engines this is the lowest share, and with none it is None.
+        """
         now_ns = self._clock()
         return min((Fraction(each.observed_age(now_ns), each.timeout_ns) for each in self._detectors()), default=None)
 

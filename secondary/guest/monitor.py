@@ -33,7 +33,7 @@ CHECK_PENDING: Final = Problem(
 
 @dataclass(frozen=True, slots=True)
 class FenceChecked:
-    """The result of Fencer.check_ready(), or of Fencer.start_session() for a `new_session`."""
+    """The result of the periodic check that a fence is available, or of the fence's creation for a `new_session`."""
 
     problem: Problem | None
     new_session: bool = False
@@ -49,14 +49,14 @@ class HostChecked:
 
 @dataclass(frozen=True, slots=True)
 class SwitchoverChecked:
-    """Why a promotion would fail now. Fencing does not count."""
+    """The result of the check before a switchover: why a promotion would fail now. The fence is not checked."""
 
     problem: Problem | None
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaChecked:
-    """The result of ReplicaWorker.prepare()."""
+    """The result of the periodic check of the replica and its prepared domain (ReplicaWorker.prepare())."""
 
     damage: Problem | None
 
@@ -92,7 +92,9 @@ class FailoverMonitor:
         self._switchover_check = JobThread(f"switchover-{uuid[:8]}")
 
     def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool) -> None:
-        """See Fencer.start_session(). The result for an earlier domain with other needs no longer counts."""
+        """Start a job that creates the fence for a new session. If the domain needs another CPU, QEMU or configuration
+        than the last one, also discard the result of the last host check.
+        """
         if _needs(info) != self._needs:
             self._needs, self._host_problem = _needs(info), CHECK_PENDING
         self._fencer_jobs.submit(
@@ -110,7 +112,7 @@ class FailoverMonitor:
             self._host_check.start(lambda: self._events.put(replace(self._check_host(info), needs=needs)))
 
     def check_replica(self, *, at_once: bool = False) -> None:
-        """Have the restorer verify and repair what it has prepared, if that is due."""
+        """Start a job that verifies and repairs the replica's prepared domain, if one is due or `at_once` is set."""
         if self._replica_due_ns is not None and (at_once or self._clock() >= self._replica_due_ns):
             self._replica_due_ns = None
             self._replica_jobs.submit(lambda: ReplicaChecked(self._worker.prepare()))
@@ -119,7 +121,9 @@ class FailoverMonitor:
         self._replica_due_ns = self._clock() + REPLICA_CHECK_NS
 
     def check_soon(self) -> None:
-        """Make the next check due now, unless one is running. A fence may have aborted the last one."""
+        """Make the next check of the fence and the host due now, unless one is running. The driver calls this after a
+        fence, for example, which may have aborted the last check.
+        """
         if self.due_ns is not None:
             self.due_ns = self._clock()
 
@@ -128,13 +132,15 @@ class FailoverMonitor:
         self._switchover_check.start(lambda: self._events.put(self._check_switchover(info)))
 
     def on_fence_checked(self, event: FenceChecked) -> Problem | None:
-        """Schedule the next check. Return the problem if it is new in this session."""
+        """Store a fence check's result, and schedule the next. Return the problem if it is new in this session."""
         self.due_ns = self._clock() + (0 if event.new_session or self._must_repeat else CHECK_INTERVAL_NS)
         before, self.fence_problem = self.fence_problem, event.problem
         return event.problem if event.new_session or event.problem != before else None
 
     def on_host_checked(self, event: HostChecked) -> bool:
-        """Return whether the result differs from the last one."""
+        """Store the result of a host check, and return whether it differs from the last one. A result for an earlier
+        domain with other needs is discarded, and the check is repeated.
+        """
         if event.needs != self._needs:
             self._must_repeat = True
             self.check_soon()
@@ -185,5 +191,5 @@ class FailoverMonitor:
 
 
 def _needs(info: DomainInfo) -> object:
-    """Return what a Xen guest needs from this host. A reboot of the guest can change that."""
+    """Return a value that identifies the CPU, QEMU and configuration that a Xen guest needs. A reboot can change it."""
     return info.cpu, info.emulator, info.config.get("xl")

@@ -41,7 +41,7 @@ _UNNAMED: Final = VolumeProbe("", "its disks", "")  # stands for the volumes of 
 
 
 class OverwriteCheck:
-    """The overwrite check for one guest. The methods may block on the guest's volumes."""
+    """Checks that a session may overwrite one guest's volumes on this host. The methods may block on the volumes."""
 
     def __init__(self, records: OwnershipStore, hypervisor: Hypervisor, uuid: str) -> None:
         self._records = records
@@ -49,8 +49,9 @@ class OverwriteCheck:
         self._uuid = uuid
 
     def check(self, info: DomainInfo, source: Lineage, disks: GuestDisks | None) -> None:
-        """Raise SplitBrainError or VolumeError if begin() would, whatever the content of the source's volumes is.
-        Changes nothing. `disks`: of the guest's driver, if it has one.
+        """Check whether a session from `source` could overwrite the volumes, without changing anything. Raises
+        SplitBrainError or VolumeError if begin() would do so regardless of the content of the source's volumes. `disks`
+        are those of the guest's driver, if it has one.
         """
         self._records.check_versions(self._uuid)
         record = self._records.load(self._uuid)
@@ -60,7 +61,9 @@ class OverwriteCheck:
         _require_unused(volumes, disks)
 
     def probe_for_boot(self, disks: GuestDisks | None) -> list[VolumeProbe]:
-        """Return the volumes of this host's copy, which a boot on the other host must contain."""
+        """Probe and return this host's volumes of the guest. The other host may boot the guest only if its copy
+        contains the data of these volumes.
+        """
         try:
             self._records.check_versions(self._uuid)
             record = self._records.load(self._uuid)
@@ -84,8 +87,8 @@ class OverwriteCheck:
         """Open `disks` for a session whose primary is at `address`, and record this host as the secondary. No data is
         written before this returns None. Raises SplitBrainError, VolumeError, and what GuestDisks.begin() raises.
 
-        `content`: what the primary has read so far. If it has to read more, this returns the extents, and has changed
-        nothing.
+        `content` is what the primary has reported about its own volumes so far. If the check needs more of that, this
+        changes nothing, and returns the extents that the primary has to read.
         """
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
         opened: list[VolumeProbe] = []
@@ -244,8 +247,8 @@ def _require_unused(volumes: Sequence[VolumeProbe], disks: GuestDisks | None) ->
 
 
 def _probe_again(record: Ownership, volume: VolumeProbe, opened: OpenVolume) -> VolumeProbe:
-    """Return a probe for the volume that was opened. If that is to be overwritten because it is blank or discarded,
-    this is verified again. Raises VolumeError.
+    """Return the probe `volume`, updated for the file or device that was actually opened. If the volume may be
+    overwritten because it is blank or discarded, verify that again. Raises VolumeError.
     """
     known = record.volume(volume.path)
     is_void = known is not None and known.content is VolumeContent.DISCARDED and not consent.is_valid(known)
@@ -265,8 +268,8 @@ def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
 
 
 def _kept_content(record: Ownership, volume: VolumeProbe, source: Lineage) -> VolumeContent:
-    """Return the content of a contained volume that a resync can build on. If it is contained only because it is
-    discarded or blank, that is UNKNOWN, and all regions must be compared.
+    """Return the recorded content on which a resync can build, for a volume that may be overwritten. Return UNKNOWN if
+    it may be overwritten only because it is discarded or blank. Then all regions must be compared.
     """
     content = _content(record, volume)
     only_blank = volume.blank and containment.ancestry(record.generations, source.generations)

@@ -53,12 +53,14 @@ class _Phase(Enum):
 
 
 class Quarantine:
-    """Owns what a failed driver has left. Runs on the server thread, and never acks, fences or promotes."""
+    """Replaces a guest's driver after an internal error, and owns that driver's replica, volumes and threads. Runs on
+    the server thread, and never acks, fences or promotes.
+    """
 
     def __init__(
         self, uuid: str, driver: GuestDriver | None, cause: Problem, server: ReplicationServer, records: OwnershipStore
     ) -> None:
-        """`driver`: disconnected already; None: the guest had none."""
+        """Take over the failed `driver`, which must be disconnected already. It is None if the guest had no driver."""
         self.uuid = uuid
         self.cause = cause
         self.since = time.time()
@@ -82,7 +84,7 @@ class Quarantine:
         return session[1].info.ram_pages if session else 0
 
     def build_status(self) -> ReplicaStatus:
-        """Return the status to publish."""
+        """Return the status of the quarantined guest, for publication."""
         reason = self.reason
         return ReplicaStatus(
             uuid=self.uuid,
@@ -97,12 +99,14 @@ class Quarantine:
         )
 
     def add_measurements(self, status: ReplicaStatus, age_ns: int) -> ReplicaStatus:
-        """See StatusSource. Without its size, admission would count the replica as used and also as reserved."""
+        """Return `status` with the size of the kept replica. Without it, the readiness check would count that memory as
+        used and also as reserved.
+        """
         driver = self._driver
         return replace(status, replica_bytes=driver.worker.nbytes) if driver and self.ram_pages else status
 
     def unpublished_problem(self) -> Problem | None:
-        """See StatusSource."""
+        """Return why the guest could not fail over now, which is the reason for its quarantine."""
         return self.reason
 
     # ------------------------------------------------------------ the primary
@@ -113,15 +117,17 @@ class Quarantine:
         return hello is not None and (hello.session, hello.term) == (header.session, header.term)
 
     def on_control(self, peer: Peer, message: messages.Message) -> None:
-        """Handle a message for which owns() is true. Raises StateError."""
+        """Handle a control message of the failed driver's last session. A heartbeat cancels a fence, and gets REFUSED
+        if the primary may safely continue without this host. Other messages are ignored. Raises StateError.
+        """
         driver, hello = self._driver, self._last_hello(peer)
         if driver and hello and isinstance(message, messages.Heartbeat) and not driver.machine.peer.host_reported_lost:
             driver.on_heartbeat_in_quarantine()
             self._report_no_replica(peer, hello)
 
     def on_hello(self, peer: Peer, hello: messages.Hello) -> None:
-        """Handle a HELLO for a guest that does not run here. Only the replica's own domain can displace it. Raises
-        StateError.
+        """Answer a HELLO with REFUSED, if its primary may safely continue without this host. While a replica may be
+        kept, only the replica's own domain gets that reply. The guest must not run here. Raises StateError.
         """
         last = self._last_hello(peer)
         if not self.may_have_replica or (last and identity_of(last.info) == identity_of(hello.info)):
@@ -132,7 +138,9 @@ class Quarantine:
         return session[1] if session and session[0].key == peer.key else None
 
     def _report_no_replica(self, peer: Peer, hello: messages.Hello) -> None:
-        """Let a reachable primary continue. Otherwise its output would stay blocked, and it might fence this host."""
+        """Give up the replica and send REFUSED, unless a failover may have begun. This lets a reachable primary
+        continue. Otherwise its output would stay blocked, and it might fence this host.
+        """
         if failed := self._driver and self._driver.machine:
             busy = self._phase is _Phase.STOPPING and recovery.may_be_failing_over(failed)
             if busy or hello.term < failed.term:
@@ -159,8 +167,8 @@ class Quarantine:
         return False
 
     def driver_with_replica(self, record: Ownership) -> GuestDriver | None:
-        """Return the failed driver if its successor has to take the replica over. Otherwise the next advance() closes
-        that. Call this after advance() has returned True.
+        """Return the failed driver if its successor has to take the replica over. Otherwise return None, and the next
+        advance() closes the replica. Call this after advance() has returned True.
         """
         driver = self._driver if self.may_have_replica else None
         if driver and driver.session:
@@ -171,7 +179,7 @@ class Quarantine:
         return None
 
     def evict(self, *, replica: bool) -> bool:
-        """Return whether the volumes are closed. `replica`: an operator discards a replica that is kept."""
+        """Handle an eviction, and return whether the volumes are closed. `replica`: also discard a kept replica."""
         if replica and self._phase is _Phase.STOPPED:
             self.may_have_replica = False
         return self._phase is _Phase.CLOSED

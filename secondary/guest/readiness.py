@@ -1,8 +1,8 @@
 """The readiness check: could this host keep a guest's replica, and start the guest from it?
 
 assess() has the rules, and is pure. The guest's needs are its DomainInfo, and ReadinessCheck gathers the host's facts.
-They serve `checkpointd check`, the handshake, the cluster's choice of a standby, and `status`. A result may be read on
-any host, so its text refers to "the secondary".
+The rules serve `checkpointd check`, the handshake, the cluster's choice of a standby, and `status`. A result may be
+read on any host, so its text refers to "the secondary".
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ EMULATOR_MEMORY: Final = 32 * MIB  # of dom0; an estimate of the least with whic
 
 @dataclass(frozen=True, slots=True)
 class HostFacts:
-    """The secondary's host, with respect to one guest. Sizes are in bytes. A rule is skipped if its fact is None."""
+    """The facts about the secondary's host on which one guest's readiness check is based. Sizes are in bytes. A rule is
+    skipped if its fact is None.
+    """
 
     options: SecondaryOptions
     hypervisor: str
@@ -69,7 +71,9 @@ class HostFacts:
 
 
 def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterator[CheckResult]:
-    """Yield the result of each rule that applies. `colo` can add a warning, but never a refusal."""
+    """Check whether `host` could keep and start the guest, and yield the result of each rule that applies. `colo` can
+    add a warning, but never a refusal.
+    """
     if guest.hypervisor != host.hypervisor:
         message = f"The guest needs the hypervisor {guest.hypervisor}, but the secondary uses {host.hypervisor}."
         yield _refused("hypervisor", Problem("hypervisor-mismatch", message, "Use one --hypervisor on both hosts."))
@@ -100,8 +104,9 @@ def _refused(name: str, problem: Problem) -> CheckResult:
 
 
 def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: bool) -> CheckResult:
-    """What the guest has yet to allocate must fit into the free memory, less what the other guests have yet to
-    allocate. Buffers and a secondary VM only cause a warning: they are allocated on demand, and rarely in full.
+    """Check that the host has the memory for the guest's replica. What the guest has yet to allocate must fit into the
+    free memory, less what the other guests have yet to allocate. Buffers and a secondary VM only cause a warning: they
+    are allocated on demand, and rarely in full.
     """
     options, ram, own = host.options, guest.ram_pages * PAGE_SIZE, host.replicas.get(guest.uuid)
     others = [each for uuid, each in host.replicas.items() if uuid != guest.uuid]
@@ -156,12 +161,14 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
 
 
 def reclaimable(guest: DomainInfo, host: HostFacts) -> list[str]:
-    """Return the guests whose retained memory gives way to this guest: all others without a session, oldest first."""
+    """Return the UUIDs of the other guests whose retained memory may be freed for this guest, oldest first. These are
+    all guests that have retained memory and no session.
+    """
     return [uuid for uuid in host.retained if uuid != guest.uuid and uuid not in host.replicas]
 
 
 def reclaimed(guest: DomainInfo, host: HostFacts) -> HostFacts:
-    """Return the facts once that memory is freed."""
+    """Return the host's facts as they would be after freeing the retained memory that reclaimable() lists."""
     capacity, freed = host.capacity, reclaimable(guest, host)
     if capacity is None or not freed:
         return host
@@ -174,7 +181,9 @@ def reclaimed(guest: DomainInfo, host: HostFacts) -> HostFacts:
 
 
 def drill_shortage(guest: DomainInfo, buffers: int, capacity: Capacity, replicas: list[ReplicaStatus]) -> str | None:
-    """Return why a copy of the guest and `buffers` bytes do not fit beside what the `replicas` have yet to allocate."""
+    """Return why a drill's copy of the guest and `buffers` more bytes do not fit into this host's memory, or None. The
+    memory that the `replicas` have yet to allocate does not count as free.
+    """
     # The guest may have ballooned up since its HELLO.
     ram = max([guest.ram_pages * PAGE_SIZE, *(each.replica_bytes for each in replicas if each.uuid == guest.uuid)])
     needed, free = _domain_growth(ram, guest.vcpus, None), _unassigned(replicas, capacity)
@@ -191,12 +200,12 @@ def drill_shortage(guest: DomainInfo, buffers: int, capacity: Capacity, replicas
 
 
 def _local_cost(ram: int, capacity: Capacity) -> int:
-    """Return what `ram` bytes of a guest take from `memory_free`. Xen has the pages, and dom0 only their mappings."""
+    """Return the bytes of `memory_free` that `ram` bytes of a guest take. On Xen, dom0 holds only their mappings."""
     return max(0, ram) // PAGE_SIZE * (capacity.mapping_cost if capacity.xen else PAGE_SIZE)
 
 
 def _replica_cost(ram: int, capacity: Capacity) -> int:
-    """Like _local_cost(), with the checksums that a replica has and a drill's copy does not."""
+    """Return the bytes of `memory_free` that `ram` bytes of a replica take, including its pages' checksums."""
     return _local_cost(ram, capacity) + max(0, ram) // PAGE_SIZE * PER_PAGE
 
 
@@ -224,8 +233,10 @@ def _secondary_vm_memory(guest: DomainInfo, options: SecondaryOptions) -> int:
 
 
 def _version(program: str, guests: str, hosts: str, *, same_series: bool = False) -> CheckResult:
-    """Xen and QEMU load only the state that the same or an earlier release series has saved, such as 7.2. Its patch
-    releases do not change that state. `same_series`: see DomainInfo.needs_same_series.
+    """Check that the secondary's version of `program`, `hosts`, can restore a guest of the version `guests`.
+
+    Xen and QEMU load only the state that the same or an earlier release series has saved, such as 7.2. Patch releases
+    do not change that state. `same_series`: refuse a later series too (see DomainInfo.needs_same_series).
     """
 
     def numbers(version: str) -> list[int]:
@@ -245,7 +256,9 @@ def _version(program: str, guests: str, hosts: str, *, same_series: bool = False
 
 
 def check_cpu(guest: DomainInfo, host: CpuPolicy, others: Sequence[CpuPolicy]) -> CheckResult:
-    """Check that `host` has each feature and each leaf of the domain's CPU. The remedy also covers the `others`."""
+    """Check that the CPU of `host` has each feature and each CPUID leaf of the guest's. A refusal suggests a `cpuid`
+    setting that also suits the `others`, the CPUs of the cluster's other hosts.
+    """
     cpu = guest.cpu
     if not cpu.features or not host.features or len(host.leaves) != len(cpu.leaves):
         return unknown(
@@ -284,7 +297,9 @@ def _disk_shortages(guest: DomainInfo, host: HostFacts) -> Iterator[Problem]:
 
 
 def _spill_space(guest: DomainInfo, host: HostFacts) -> Iterator[CheckResult]:
-    """Warn unless all guests could change all of their memory in one epoch, as they may during an outage."""
+    """Yield a warning if the state directory is too small for the spill files of the largest epochs, in which all
+    guests change all of their memory. That can happen during an outage.
+    """
     options, free = host.options, host.state_dir_free
     others = sum(each.reserved_bytes for uuid, each in host.replicas.items() if uuid != guest.uuid)
     ram = guest.ram_pages * PAGE_SIZE + others
@@ -315,8 +330,8 @@ class ReadinessCheck:
         retained: Callable[[], Mapping[str, int]] = dict,
         other_cpus: Sequence[CpuPolicy] = (),
     ) -> None:
-        """`replicas` returns the status of each guest of this host's secondary, and `retained` its
-        SecondaryStatus.retained_bytes, in any thread. `other_cpus`: see HostFacts.
+        """Create the check for this host. `replicas` returns the status of each guest of its secondary, and `retained`
+        the bytes of retained memory by UUID. Both may be called on any thread. `other_cpus`: see HostFacts.
         """
         self._other_cpus = other_cpus
         self._options = options
@@ -328,7 +343,7 @@ class ReadinessCheck:
         self._spill_warning_logged = False
 
     def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
-        """Apply all rules. Takes about a second, and blocks while a file system does."""
+        """Return the results of all readiness rules. Takes about a second, and blocks if a file system hangs."""
         facts = self._configured(guest, resolve=True)
         if first_refusal(assess(guest, replace(facts, is_guests_host=False))) is None:  # a probe runs guest settings
             try:
@@ -338,8 +353,8 @@ class ReadinessCheck:
         return list(assess(guest, facts, colo=colo))
 
     def problem(self, guest: DomainInfo, *, strict: bool = False) -> Problem | None:
-        """Return the first refusal among the results(), or else, if `strict`, the first that is unknown. Logs the first
-        lack of space for spill files.
+        """Apply all rules, and return the first refusal, or None. With `strict`, a rule whose result is unknown is a
+        problem too. Also logs a lack of space for spill files, the first time that it is found.
         """
         results = self.results(guest)
         for each in results:
@@ -351,11 +366,11 @@ class ReadinessCheck:
         return first_refusal(results) or next(problems, None)
 
     def problem_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Problem | None:
-        """Return the first refusal among the results_without_blocking()."""
+        """Apply only the readiness rules that cannot block, and return the first refusal, or None."""
         return first_refusal(self.results_without_blocking(guest, admitted=admitted))
 
     def results_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Iterator[CheckResult]:
-        """Like results(), but skip the rules that need a file system or another process.
+        """Return the results of the readiness rules that need neither a file system nor another process.
 
         `admitted`: the guest has a replica here or has failed over, so also skip those on the host's capacity. Its
         primary must be able to reconnect, or be refused for its term, however little memory is left.
@@ -367,7 +382,9 @@ class ReadinessCheck:
         return assess(guest, facts)
 
     def displaced_by(self, guest: DomainInfo) -> list[str]:
-        """Return reclaimable() if the guest's replica does not fit beside that memory. Never blocks."""
+        """Return the UUIDs of the guests whose retained memory has to be freed for this guest's replica. The list is
+        empty if the replica fits anyway. Never blocks.
+        """
         if self._retained().keys() - {guest.uuid}:
             with suppress(HypervisorError):
                 facts = self._measured(self._configured(guest, resolve=False))
@@ -377,9 +394,9 @@ class ReadinessCheck:
     def secondary_vm_shortage(self, guests: Sequence[DomainInfo], replica_bytes: int) -> str | None:
         """Return why the secondary VMs of `guests` do not fit beside replicas of `replica_bytes`; None: they do.
 
-        Free memory is no measure for running VMs, whose use varies between two rollbacks. So this compares their
-        maximum with the host's total. On Xen no admission has covered the checkpoints that COLO moves to dom0, so
-        only the most that dom0 had available counts, at the start or at a later shortage.
+        The memory use of running VMs varies between two rollbacks, so this compares their maximum with the host's total
+        memory, and not with its free memory. On Xen, COLO moves the checkpoints to dom0, where nothing was reserved for
+        them. There the limit is the most memory that dom0 has had available, at the start or at a later shortage.
         """
         needed = sum(_secondary_vm_memory(guest, self._options) for guest in guests)
         in_dom0 = any(guest.host.is_machine for guest in guests)
@@ -395,8 +412,8 @@ class ReadinessCheck:
         )
 
     def drill_shortage(self, guest: DomainInfo, buffers: int) -> tuple[str | None, list[str]]:
-        """Return why a drill does not fit into this host, or else the guests whose retained memory it needs. Never
-        blocks. Raises HypervisorError.
+        """Return why a drill does not fit into this host's memory (None if it does), and the UUIDs of the guests whose
+        retained memory has to be freed for it. Never blocks. Raises HypervisorError.
         """
 
         def shortage(host: HostFacts) -> str | None:
@@ -418,7 +435,7 @@ class ReadinessCheck:
         return facts
 
     def _measured(self, facts: HostFacts) -> HostFacts:
-        """Add what the kernel and the hypervisor report without blocking. Raises HypervisorError."""
+        """Return `facts` with the host's current capacity, replicas and retained memory. Raises HypervisorError."""
         capacity = self._hypervisor.capacity()  # first, so that a replica that grows meanwhile is not counted twice
         retained = self._retained()  # before the replicas, for the same reason
         return replace(facts, capacity=capacity, replicas=self._admitted(), retained=retained)
@@ -427,7 +444,7 @@ class ReadinessCheck:
         return {each.uuid: each for each in self._replicas() if each.reserved_bytes}
 
     def _probed(self, guest: DomainInfo, facts: HostFacts) -> HostFacts:
-        """Add the facts that need a file system or another process."""
+        """Return `facts` with the results of the checks that need a file system or another process. May block."""
         hypervisor, options, own = self._hypervisor, self._options, self._admitted().get(guest.uuid)
         obstacle = hypervisor.check_can_restore(guest.restore_config)
         if guest.emulator is not None:

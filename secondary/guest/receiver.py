@@ -86,8 +86,8 @@ class EpochReceiver:
     """Admits complete parts to the replica, and commits the epochs that the state machine has acked.
 
     Runs on the server thread. All access to the replica is a job of the replica thread. The two jobs of a small epoch
-    run inline instead, if they cannot block. The driver has to handle a returned event before its next call, and each
-    inline_result() before its next event.
+    run inline instead, if they cannot block. If a method returns an event, the driver has to handle it before calling
+    another. It also has to handle each inline_result() before its next event.
 
     The receiver owns each complete part and releases its memory: for a pre-copy part after its admission, for a final
     part after its commit, and for any part when it is aborted or rejected.
@@ -139,7 +139,9 @@ class EpochReceiver:
         self._discarded = 0
 
     def receive(self, frames: BulkFrames) -> ev.EpochAborted | None:
-        """Process a message of the current session and term. Raises FrameError."""
+        """Pass the frames of a bulk message to the assembler, and admit the part if it is complete. Return EpochAborted
+        if the primary has abandoned an epoch. The message must be of the current session and term. Raises FrameError.
+        """
         if not self._machine.accepts_epochs or self.assembler is None:
             return None
         result = None
@@ -163,8 +165,8 @@ class EpochReceiver:
             self._reply(self.assembler.query(epoch, part))
 
     def request_space(self) -> ev.OutOfSpace | ev.MemoryUnavailable | None:
-        """Return the event that drops the replica because of a blocked part. Call this only after a message of the
-        primary, whose guest is then alive. Then call retry_blocked().
+        """Return the event that makes the state machine drop the replica, if a part is blocked for lack of memory. Call
+        this only after a message of the primary, whose guest is then alive. Then call retry_blocked().
         """
         if self._blocked is None or self._is_blocked_by_disks:
             return None
@@ -173,7 +175,7 @@ class EpochReceiver:
         return event(session, str(error)) if self._awaits(session, part) else None
 
     def retry_blocked(self) -> PartRejected | None:
-        """Admit a blocked part if the replica has been dropped for it, and otherwise reject it."""
+        """Retry a part that is blocked for lack of memory: admit it if the replica was dropped, otherwise reject it."""
         if self._blocked is None or self._is_blocked_by_disks:
             return None
         session, part, error = self._blocked
@@ -221,7 +223,7 @@ class EpochReceiver:
 
     def _yield_pages(self, now_ns: int) -> None:
         """Drop the pages of parts that are obsolete or wait for hung storage, if other guests wait for their memory.
-        Each is rejected only once that storage responds, so the primary does not resend it in vain.
+        Such a part is rejected only once the storage responds, so the primary does not resend it in vain.
         """
         since_ns = self.waiting_since_ns
         is_stalled = since_ns is not None and now_ns - since_ns >= io_stall.CLIENT_WAIT * 1e9
@@ -241,7 +243,7 @@ class EpochReceiver:
             self.assembler.restart_part()
 
     def acked(self, epoch: int, part: int, *, final: bool) -> None:
-        """Advance to the next part, and admit it if it has arrived meanwhile."""
+        """Advance the assembler past a part that was just acked, and admit the next part if it is complete already."""
         result = self.assembler.acked(epoch, part, final=final) if self.assembler else None
         if isinstance(result, Part):
             self._admit(result, may_run_inline=False)  # the driver is in the middle of an event
@@ -249,7 +251,7 @@ class EpochReceiver:
             self._reply(result)
 
     def commit(self, epoch: int, *, write_ahead: bool) -> None:
-        """See ev.Commit."""
+        """Commit an acked epoch, inline or as a job. With `write_ahead`, then write its disk writes to the journal."""
         part = self._final.pop(epoch)
         if not (part is self._inline_part and self._try_inline(part, partial(self._commit, part))):
             self._jobs.submit(self._commit, part)
@@ -261,7 +263,7 @@ class EpochReceiver:
         return self._inline_result is not None
 
     def inline_result(self) -> ReceiverEvent | None:
-        """Return the event of the job that has run inline, once. Repeat this until it returns None."""
+        """Take and return the event of a job that has run inline, or None. Repeat this until it returns None."""
         result, self._inline_result = self._inline_result, None
         if result is None:
             self._inline_part = None
@@ -283,7 +285,9 @@ class EpochReceiver:
         self._jobs.submit(self._worker.drop, retain=retain, ended=ended)
 
     def flush_disks(self, session: int) -> None:
-        """Complete the drop() of a guest that has ended. Its primary would time out while the memory is freed."""
+        """Close the disks of a guest that has ended, report DisksFlushed, and then free its memory. This follows
+        drop(). The memory comes last, because the primary would time out while it is freed.
+        """
         self._jobs.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()))
         self._jobs.submit(self._worker.free)
 
@@ -375,7 +379,7 @@ class EpochReceiver:
         return self._reject(session, part, error)
 
     def _may_wait(self, error: CheckpointdError) -> bool:
-        """Return whether a disk sync or request_space() resolves this error."""
+        """Return whether a part that failed with `error` should wait for a disk sync or for the replica's removal."""
         if isinstance(error, TooLargeError | BufferFullError):
             return self._machine.state is SecondaryState.STANDBY
         return isinstance(error, JournalFullError | NoSpaceError)

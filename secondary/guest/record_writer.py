@@ -1,4 +1,4 @@
-"""The one thread of the secondary that writes a guest's ownership record."""
+"""Writes each guest's ownership record on one dedicated thread of the secondary, so that its changes are ordered."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ def store_mode(records: OwnershipStore, hello: Hello) -> None:
 def store_conflict(
     records: OwnershipStore, uuid: str, name: str, conflict: Problem | None, before: Ownership | None = None
 ) -> None:
-    """Store or clear the split brain of the guest `name`. Errors are logged. `before`: the record at the start of the
-    session that has found it. A `discard` since then has resolved it, so nothing is stored.
+    """Store or clear the split brain of the guest `name`. Errors are logged. `before` is the record at the start of the
+    session that found the split brain. If a `discard` has resolved it since then, nothing is stored.
     """
 
     def updated(record: Ownership) -> Ownership:

@@ -23,7 +23,8 @@ MAX_ROUNDS: Final = 10  # later rounds shrink no further, because the guest's wo
 
 
 class ReplicaSnapshot:
-    """One reader's access to a replica, which the replica thread grants with attach() and revokes with detach().
+    """Lets one reader, such as a drill, copy one epoch of a replica while commits continue. The replica thread grants
+    the access with attach(), and revokes it with detach().
 
     Pages are read only under the replica's lock, and never after end(). The lock is never held while the reader's code
     runs, so no commit or failover waits for that.
@@ -34,7 +35,9 @@ class ReplicaSnapshot:
     pages: int  # that were populated at attach()
 
     def __init__(self, limit: int) -> None:
-        """`limit`: the bytes for the last round of pages, and again for overwritten sectors."""
+        """Create an unattached snapshot. It buffers at most `limit` bytes of pages for the last round of copy(), and as
+        many bytes of overwritten disk sectors.
+        """
         self.ended = ""  # why it can no longer be read, as a sentence
         self.disks: DiskSnapshot | None = None  # None: the guest has none
         self._limit = limit
@@ -52,7 +55,7 @@ class ReplicaSnapshot:
         self._decided.set()
 
     def detach(self, reason: str) -> None:
-        """Like end(), and wait until no page is being read. That takes the time to copy 2 MiB at most."""
+        """End the snapshot for `reason`, and wait until no page is being read. That takes at most one copy of 2 MiB."""
         self.end(reason)
         if self._replica is not None:
             with self._replica.lock:
@@ -75,9 +78,10 @@ class ReplicaSnapshot:
         self._require_open()
 
     def copy(self, write: Callable[[Sequence[int], bytes], None]) -> EpochState:
-        """Pass all pages to `write` (see DrillCopy), then in rounds those that commits have changed. Return the epoch
-        that the written pages and `disks` then have. Raises what `write` raises, and StateError with `ended` or the
-        replica's `damage` set.
+        """Pass all of the replica's pages to `write(pfns, data)`, and then, in rounds, the pages that commits have
+        changed meanwhile. Return the epoch that the written pages and `disks` then have.
+
+        Raises what `write` raises. Raises StateError if the snapshot has `ended`, or the replica has `damage`.
         """
         replica = self._replica
         assert replica is not None, "wait_attached() has returned"
@@ -113,7 +117,9 @@ class ReplicaSnapshot:
         raise StateError(self.ended)
 
     def _read(self, replica: Replica, batch: Iterable[int]) -> tuple[list[int], bytes]:
-        """Return those pages that are still populated, and their content. The caller holds the lock."""
+        """Return the pfns of `batch` that are still populated, and their content. The caller holds the replica's lock.
+        Raises StateError if a page does not match its checksum, or the snapshot has ended.
+        """
         self._require_open()
         pfns = [pfn for pfn in batch if pfn in replica.populated]
         pieces = (ctypes.string_at(replica.address + first * PAGE_SIZE, nr * PAGE_SIZE) for first, nr in runs(pfns))
@@ -128,7 +134,9 @@ class ReplicaSnapshot:
         return pfns, data
 
     def _take(self, replica: Replica) -> EpochState:
-        """Fix the epoch. The caller holds the lock, under which a commit also advances the disks."""
+        """Take the snapshot of the disks, and return the state of the replica's current epoch. The caller holds the
+        replica's lock, under which a commit also advances the disks, so both have the same epoch.
+        """
         if not replica.is_complete:
             self.end("The replica has no complete checkpoint.")
         self._require_open()

@@ -41,7 +41,7 @@ class GuestReporter:
         last: StateChange | None = None,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`last`: the last state change of an earlier process."""
+        """Create the reporter for the guest `uuid`. `last` is the last state change of an earlier process."""
         unfinished = machine.record.failover
         self.uuid = uuid
         self.name = name or (last.guest if last else "")
@@ -79,7 +79,7 @@ class GuestReporter:
         return reason and self.named(reason)
 
     def named(self, problem: Problem) -> Problem:
-        """Return `problem` with the guest's name, which the state machine does not have, in its commands."""
+        """Return `problem` with the guest's name filled into its commands. The state machine does not have the name."""
         return problem.for_guest(self.name or self.uuid)
 
     def status(
@@ -127,7 +127,9 @@ class GuestReporter:
         )
 
     def record_epochs(self) -> None:
-        """Call this at the end of each event. In `standby`, epochs advance without a new status."""
+        """Save the current epoch numbers for with_progress(). Call this at the end of each event, because in `standby`
+        epochs advance without the publication of a new status.
+        """
         if self._machine.state is SecondaryState.STANDBY:
             session = self._machine.session
             self._epochs = session.acked or None, session.committed
@@ -147,7 +149,7 @@ class GuestReporter:
         )
 
     def reduced_status(self, error: Problem) -> ReplicaStatus:
-        """Return what the agent and `failover --force` need, after an internal `error` in the full status."""
+        """Return a minimal status, enough for the agent and `failover --force`, after an `error` in the full one."""
         machine = self._machine
         return ReplicaStatus(
             uuid=self.uuid,
@@ -193,7 +195,7 @@ class GuestReporter:
         )
 
     def log_change(self, change: StateChange) -> None:
-        """Log a result of on_change(). Retries of a failover are logged at DEBUG."""
+        """Log a state change that on_change() has returned. Retries of a failover are logged at DEBUG."""
         advice = runbook.advice(change.state)
         if (change.before, change.state) == (SecondaryState.PROMOTING, SecondaryState.ACTIVE):
             log.warning("%s: %s The guest is not protected now.%s", self.label, change.reason, advice)

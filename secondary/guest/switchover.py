@@ -20,8 +20,10 @@ if TYPE_CHECKING:
 def reply_from_record(
     records: OwnershipStore, record: Ownership, term: int, *, guest_here: bool | None
 ) -> messages.HandoverReply | None:
-    """Return handover.from_record(), but DECLINED only after a sync. An earlier process may have relinquished the guest
-    without one, and a power failure would then make this host the owner again.
+    """Return the reply to a HANDOVER of `term` according to the ownership record, if any.
+
+    The records are synced before a reply of DECLINED. An earlier process may have relinquished the guest without a
+    sync, and a power failure would then make this host the owner again. If the sync fails, the reply is PENDING.
     """
     reply = handover.from_record(record, term, guest_here=guest_here)
     if reply and reply.outcome is messages.HandoverOutcome.DECLINED:
@@ -33,7 +35,7 @@ def reply_from_record(
 
 
 class SwitchoverResponder:
-    """Replies on the connection of the request, because a restarted secondary has no session."""
+    """Sends the outcome of a HANDOVER on the connection on which it arrived: a restarted secondary has no session."""
 
     def __init__(self, machine: SecondaryMachine, server: ReplicationServer) -> None:
         self._machine = machine

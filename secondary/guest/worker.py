@@ -124,12 +124,12 @@ class ReplicaWorker:
 
     @property
     def domid(self) -> int | None:
-        """See Restorer."""
+        """The ID of the paused domain that has all of the replica's pages; None if there is none."""
         return self._restorer.domid
 
     @property
     def is_preparing(self) -> bool:
-        """See Restorer."""
+        """Whether the replica's pages are being moved to a new domain, or are about to be, so start() would be slow."""
         return self._restorer.is_preparing
 
     def unverified(self, info: DomainInfo) -> list[str]:
@@ -168,11 +168,12 @@ class ReplicaWorker:
     # ------------------------------------------------------------ jobs
 
     def start_session(self, hello: Hello, address: str, *, has_image: bool = False) -> OpenResult:
-        """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
-        its description once the replica has no epoch of an earlier session.
+        """Start a session with the primary at `address`, and return the result of open_disks(). The session's digest
+        key applies immediately. Its description of the guest applies once the replica has no epoch of an earlier
+        session.
 
-        `has_image`: as in HELLO_ACK. Only then may the replica start with retained pages, because the primary would
-        otherwise not remove those that the guest no longer has.
+        `has_image`: as in HELLO_ACK. Only if it is set may the replica start with retained pages, because the primary
+        would otherwise not remove those that the guest no longer has.
         """
         self._detach_snapshot()
         self._session, self._memory_lost, self._has_image = hello.session, None, has_image
@@ -191,8 +192,9 @@ class ReplicaWorker:
                 self._close_replica()
 
     def open_disks(self, hello: Hello, address: str, content: Mapping[str, ContentReport]) -> OpenResult:
-        """Open the disks for the session, if its primary may overwrite them, and then the replica. If this returns a
-        request, call it again with the `content` of the primary's reply.
+        """Open the disks for the session, if its primary may overwrite them, and then the replica. Return None on
+        success, or the event for a failure. If this returns a ContentRequest, call it again with the `content` of the
+        primary's reply.
         """
         self.disks.refuse()
         self._context_checked = False
@@ -214,7 +216,9 @@ class ReplicaWorker:
         return None
 
     def _open_replica(self, description: GuestDescription) -> None:
-        """Create the replica unless there is one. That may take seconds, but no epoch or failover can be waiting."""
+        """Create the replica unless there is one, from retained pages if possible. That may take seconds, but no epoch
+        or failover can be waiting for it.
+        """
         if retention := self._retentions.get(self._uuid):
             with retention.take() as pages:
                 if pages is not None and self._replica is None and self._has_image:
@@ -315,15 +319,17 @@ class ReplicaWorker:
             self._restorer.set_guest(description.info, description.static_records)
 
     def prepare(self) -> Problem | None:
-        """See Restorer.prepare(). A problem lasts until the replica is dropped."""
+        """Verify and repair the replica's prepared domain (see Restorer.prepare()), and return any damage to the
+        replica. Once found, damage is returned until the replica is dropped.
+        """
         if self._replica is not None and self._damage is None:
             self._damage = self._replica.damage or self._restorer.prepare(self._replica)
             self._intact &= self._damage is None
         return self._damage
 
     def open_vm(self) -> VmInstance:
-        """Create a secondary VM. Its first rollback builds it. The previous VM must be closed. Raises
-        CheckpointdError and OSError.
+        """Create a secondary VM with its disk overlay. The VM's first rollback loads the guest into it. The previous VM
+        must be closed. Raises CheckpointdError and OSError.
         """
         if self._replica is None or self._committed is None:
             raise StateError("the replica is gone")
@@ -347,7 +353,9 @@ class ReplicaWorker:
             self._vm = None
 
     def attach_snapshot(self, snapshot: ReplicaSnapshot) -> None:
-        """Let a drill read the replica, for as long as only this session's commits change it."""
+        """Attach a drill's snapshot to the replica. The snapshot ends instead if there is no replica, or its
+        description of the guest is not this session's. It also ends at the next session, drop or promotion.
+        """
         self._detach_snapshot()
         self._snapshot, replica, guest = snapshot, self._replica, self._committed
         if replica is not None and guest is not None and guest == self._described:
@@ -361,12 +369,12 @@ class ReplicaWorker:
             snapshot.detach("The replica is being resynced, dropped or promoted, which takes precedence.")
 
     def digests(self, first: int, count: int) -> bytes:
-        """See Replica.digests()."""
+        """Return the replica's digests of `count` pfns from `first`, with the session's key; b"" without a replica."""
         assert self._key is not None, "a session has started"
         return self._replica.digests(self._key, first, count) if self._replica else b""
 
     def invalidate_epoch(self) -> None:
-        """See events.InvalidateEpoch."""
+        """Invalidate the replica's epoch but keep its pages, and end any drill's snapshot and any secondary VM."""
         self._detach_snapshot()
         self._close_vm()
         if self._replica is not None:
@@ -389,7 +397,7 @@ class ReplicaWorker:
             self.free()
 
     def _retain(self) -> bool:
-        """Turn the replica into retained memory, unless it is empty or damaged. Return whether the guest has any."""
+        """Turn the replica into retained memory, unless it is empty or damaged. Return whether memory is retained."""
         if (replica := self._replica) is None:
             return self._retentions.has(self._uuid)
         if not (self._intact and replica.size):
@@ -428,8 +436,8 @@ class ReplicaWorker:
         return None
 
     def flush_vm_disks(self) -> Problem | SecondaryVmEnded | None:
-        """Like flush_disks(), but first stop the secondary VM and merge its disk overlay, even if the VM has ended.
-        Returns SecondaryVmEnded if it has ended and left no overlay.
+        """Stop the secondary VM, merge its disk overlay and sync the volumes, before a failover stores its claim. The
+        overlay is merged even if the VM has ended. Returns SecondaryVmEnded if it has ended and left no overlay.
         """
         try:
             try:
