@@ -55,13 +55,15 @@ GuestRequest = (
     | requests.Unquiesce
     | requests.StartDrill
 )
-# These are cancelled at their timeout. The others only end a lease, or are valid for an entire term.
+# These requests are cancelled at their timeout. The others only end a lease, or are valid for an entire term.
 _OperatorRequest = requests.Failover | requests.Evict | requests.Quiesce | requests.StartDrill
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A request in the event queue. If it starts jobs that are worth waiting for, its reply is their Future."""
+    """A control socket request in the event queue. If it starts jobs that the caller should wait for, the result of
+    `reply` is their Future.
+    """
 
     request: GuestRequest
     reply: Future[Any] = field(default_factory=Future)
@@ -69,7 +71,9 @@ class Command:
 
 
 class CommandHandler:
-    """The public methods block, and are for the control thread. They raise DaemonError after COMMAND_TIMEOUT."""
+    """Handles the control socket's requests for guests, by passing them to the server thread. The public methods are
+    for the control thread. They block, and raise DaemonError after COMMAND_TIMEOUT.
+    """
 
     def __init__(self, host: Host, guests: GuestTable, drills: DrillDriver, learners: Learners) -> None:
         self.busy = False  # the control thread waits for the server thread, which must not exit meanwhile
@@ -82,7 +86,7 @@ class CommandHandler:
         self._events = EventQueue[Command](host.server, self._on_command)
 
     def handlers(self) -> Handlers:
-        """Return the handlers of the control socket, by request. A bug in one raises its guest's alarm."""
+        """Return the control socket's handlers by request type. An internal error in one raises its guest's alarm."""
 
         def reported(handler: Callable[..., Any]) -> Callable[..., Any]:
             @wraps(handler)
@@ -134,14 +138,12 @@ class CommandHandler:
 
     def claim(self, guest: str, term: int) -> None:
         """Begin to claim `guest`, a UUID, whose primary is lost in `term`. The state is `claimed` once the claim is
-        stored. Idempotent. Raises OwnershipError without such a replica.
+        stored. Idempotent. Raises OwnershipError if this host has no such replica to claim.
         """
         self._run(requests.Claim(guest, term))
 
     def promote(self, guest: str, record: TermRecord) -> None:
-        """Adopt `record`, with which this host's claim has won, and begin to start the guest.
-        The state is then `promoting`, `active` or `failed`. Idempotent. Raises OwnershipError and StateError.
-        """
+        """Adopt `record`, which shows that this host's claim has won, and begin to start `guest`, a UUID."""
         self._run(requests.Promote(guest, record))
 
     def cancel_promotion(self, guest: str) -> None:
@@ -164,11 +166,13 @@ class CommandHandler:
             self._drop(requests.DropReplica(guest, arbiter, term), DROP_TIMEOUT)
 
     def free_retained_memory(self, guest: str) -> None:
-        """Handle a FreeRetainedMemory request."""
+        """Free the retained memory of `guest`, a UUID, and wait for that for at most DROP_TIMEOUT."""
         self._retentions.free([guest], DROP_TIMEOUT)
 
     def quiesce(self, guest: str, timeout_ns: int) -> dict[str, Any]:
-        """Return the reply of VolumeQuiescer.quiesce() for `guest`, a UUID. Raises StateError and UsageError."""
+        """Keep the volumes of `guest`, a UUID, at one epoch, and return the reply of VolumeQuiescer.quiesce(). Raises
+        StateError and UsageError.
+        """
         quiesced: Future[dict[str, Any]] = self._run(requests.Quiesce(guest, timeout_ns))
         try:
             return quiesced.result(quiesce.START_TIMEOUT)
@@ -177,15 +181,17 @@ class CommandHandler:
             raise quiesce.timed_out() from None
 
     def renew_quiesce(self, guest: str, token: str) -> None:
-        """See VolumeQuiescer.renew()."""
+        """Renew the lease on the quiesce that `token` identifies. See VolumeQuiescer.renew()."""
         self._run(requests.RenewQuiesce(guest, token))
 
     def unquiesce(self, guest: str, token: str) -> None:
-        """See VolumeQuiescer.unquiesce()."""
+        """End the quiesce that `token` identifies, so that the volumes advance again. See
+        VolumeQuiescer.unquiesce().
+        """
         self._run(requests.Unquiesce(guest, token))
 
     def start_drill(self, guest: str, client: HostIdentity, settings: DrillSettings) -> None:
-        """See DrillDriver.start()."""
+        """Start a drill of `guest`, a UUID, for the command's process `client`. See DrillDriver.start()."""
         self._run(requests.StartDrill(guest, client, settings))
 
     def _drop(self, request: GuestRequest, timeout: float) -> bool:
@@ -230,7 +236,7 @@ class CommandHandler:
         command.reply.set_exception(DaemonError(str(self._guests.quarantined[request.guest].reason)))
 
     def _execute(self, request: GuestRequest) -> object:
-        """Return the reply. Raises CheckpointdError to refuse the request."""
+        """Execute a request on the server thread, and return its reply. Raises CheckpointdError to refuse it."""
         guest, quarantine = request.guest, self._guests.quarantined.get(request.guest)
         match request:
             case requests.Failover():
@@ -265,7 +271,9 @@ class CommandHandler:
         return driver
 
     def _reload(self, guest: str) -> GuestDriver | None:
-        """Pass the stored record to the guest's driver, which a failover always has. Raises CheckpointdError."""
+        """Pass the stored record to the guest's driver, and return that driver, if any. A driver is created if the
+        record shows a failover. Raises CheckpointdError.
+        """
         if quarantine := self._guests.quarantined.get(guest):
             raise DaemonError(str(quarantine.reason))
         record = self._records.load(guest)
@@ -284,7 +292,9 @@ class CommandHandler:
     # ------------------------------------------------------------ on the record thread
 
     def _store(self, command: Command) -> Command | None:
-        """Store what the agent has decided. That does not depend on a driver, so it succeeds in a quarantine too."""
+        """Store the agent's promotion or cancellation in the record, and return the command marked as stored, or None
+        after an error. This needs no driver, so it succeeds for a quarantined guest too.
+        """
         update = partial(permits.update, self._records, self._run_dir, command.request.guest)
         try:
             if isinstance(command.request, requests.Promote):

@@ -1,6 +1,6 @@
 """The guests of a secondary: a driver or a quarantine for each, and its published state.
 
-Each call of a guest's code is within isolating(), reporting() or each(), so that a bug affects only that guest.
+Every call of a guest's driver runs within isolating(), reporting() or each(), so that a bug affects only that guest.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class GuestTable:
                 driver.scan_disks(record)
 
     def follow(self, record: Ownership) -> GuestDriver | None:
-        """Return the guest's driver, if any, after it has received what other processes have changed in the record."""
+        """Pass `record`, which other processes may have changed, to the guest's driver. Return that driver, if any."""
         if driver := self.drivers.get(record.uuid):
             driver.handle(ev.RecordLoaded(record))
         return driver
@@ -168,7 +168,7 @@ class GuestTable:
         return GuestDriver(record, self._host, self, worker, metrics, last, name=name)
 
     def new_disks(self, uuid: str, buffer: ReceiveBuffer) -> GuestDisks:
-        """Return a guest's disks, which are closed. `buffer`: its account."""
+        """Create a guest's GuestDisks, without opening its volumes. `buffer` is the guest's receive buffer account."""
         return GuestDisks(
             uuid,
             self._records.host_dir,
@@ -217,7 +217,7 @@ class GuestTable:
     # ------------------------------------------------------------ what the guests share
 
     def neighbours(self, uuid: str, host: HostIdentity) -> list[PeerLiveness]:
-        """Return the other guests that a fence of this one, which runs on `host`, would stop too."""
+        """Return the heartbeat trackers of the other guests that a fence of guest `uuid` on `host` would stop too."""
         scope = fence_scope(self._options, self._hypervisor, host)
         return self.each(lambda driver: None if driver.uuid == uuid else driver.liveness_in(scope))
 
@@ -254,7 +254,7 @@ class GuestTable:
         return False
 
     def publish(self, uuid: str) -> None:
-        """Replace the snapshot of a guest, unless its driver has been disconnected."""
+        """Publish a guest's current status for other threads to read, unless its driver has been disconnected."""
         if driver := self.drivers.get(uuid):
             self._replace_snapshot(driver, self._status_of(driver), peer_connected=driver.peer_connected)
 
@@ -287,7 +287,7 @@ class GuestTable:
         )
 
     def report_change(self, change: StateChange) -> None:
-        """Pass on a state change that has been published."""
+        """Wake the agent, and notify the daemon of a guest's state change. The new status must be published already."""
         wake_agent(self._options.run_dir)
         self._on_change(change)
 
@@ -295,7 +295,7 @@ class GuestTable:
 
     @contextmanager
     def isolating(self, uuid: str) -> Iterator[None]:
-        """Quarantine the guest at an exception. Only for the server thread."""
+        """Return a context in which an exception quarantines the guest. Only for the server thread."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 - logged
@@ -303,7 +303,9 @@ class GuestTable:
 
     @contextmanager
     def reporting(self, uuid: str) -> Iterator[None]:
-        """Only raise the alarm at an exception, because the block changes nothing. Thread-safe."""
+        """Return a context in which an exception only raises the guest's alarm. Use it for a block that changes no
+        state, and so needs no quarantine. Thread-safe.
+        """
         try:
             yield
         except Exception as error:  # noqa: BLE001 - logged

@@ -90,7 +90,9 @@ class Learners:
         return session is not None
 
     def release(self, uuid: str, reason: Problem = _IN_USE) -> Future[bool] | None:
-        """End a guest's session. The result is set once its volumes are closed; None: they are."""
+        """End a guest's learner session. Return a future that completes once its volumes are closed, or None if they
+        are closed already.
+        """
         session = self._sessions.get(uuid)
         if session is None or session.closed.done():
             return None
@@ -116,7 +118,7 @@ class Learners:
 
 
 class _Session:
-    """One session. The public methods are for the server thread, and never block."""
+    """Receives one guest's disks on its own thread. The public methods are for the server thread, and never block."""
 
     def __init__(self, host: Host, peer: Peer, hello: messages.LearnerHello, disks: GuestDisks) -> None:
         self.closed = Future[bool]()
@@ -165,7 +167,7 @@ class _Session:
         self._requests.put(None)
 
     def _reply(self, message: messages.FromSecondary) -> None:
-        """Thread-safe."""
+        """Send a message to the guest's owner, through the server thread. Thread-safe."""
         server, hello = self._host.server, self._hello
         server.post(partial(server.send, self._peer, message, session=hello.session, term=hello.term))
 
@@ -222,13 +224,13 @@ class _Session:
                 return request
 
     def _admitted(self, record: Ownership) -> Ownership:
-        """Return `record`. Raises AdmissionError unless it admits this session."""
+        """Check that `record` still admits this learner session, and return it. Raises AdmissionError otherwise."""
         if not arbiter_of(record).admits_learner(record, self._peer.key.decode(), self._hello.term):
             raise AdmissionError(_OTHER_TERM)
         return record
 
     def _open(self) -> None:
-        """Open the volumes, with the same evidence as for a standby's session."""
+        """Open the volumes after the same overwrite check as for a standby's session, and send LEARNER_ACK."""
         records, info = self._host.records, self._hello.info
         # The journal names an epoch by term and number, and may have one from an earlier session in this term.
         superblock = read_superblock(journal_of(records.host_dir, self._uuid))
@@ -268,7 +270,7 @@ class _Session:
                 raise FrameError("kind", "is out of place in a learner's session")
 
     def _finish(self) -> None:
-        """Store that this host has the final disks of a stopped guest."""
+        """Sync the final disks of a stopped guest, record that this host has them, and confirm that to the owner."""
         records = self._host.records
         if not self._admitted(records.load(self._uuid)).is_stopped:
             raise FrameError("END", "has arrived in a term in which the guest may run")

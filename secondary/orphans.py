@@ -1,7 +1,7 @@
 """Frees the retained memory that a secondary has left at its exit, unless another secondary starts in time.
 
-systemd runs this module as a transient service. It stops that before xendomains, which would wait for a paused domain
-to shut down.
+systemd runs this module as a transient service. It stops the service before xendomains, which would wait for a paused
+domain to shut down.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ START_TIMEOUT: Final = 10.0  # s for systemd to start the service; it takes mill
 
 
 def schedule_removal(options: SecondaryOptions) -> bool:
-    """Return whether the exiting secondary may leave its retained memory. Under systemd, that needs the service, which
-    cannot start while the host shuts down. Otherwise the memory stays until the next secondary starts.
+    """Start the transient systemd service that later frees the retained memory, and return whether the exiting
+    secondary may leave that memory behind. Return False if the service cannot start, as during the host's shutdown.
+    Without systemd, return True: the memory then stays until the next secondary starts.
     """
     if not systemd.is_service():
         return True
@@ -50,7 +51,9 @@ def schedule_removal(options: SecondaryOptions) -> bool:
 
 
 def main(exiting: int, hypervisor_name: str, namespace: str, run_dir: Path, state_dir: Path) -> None:
-    """Wait for the timeout or SIGTERM. `exiting`: the process ID of the secondary. Raises CheckpointdError."""
+    """Free the retained memory after RETENTION_NS or at SIGTERM, unless another secondary has started by then.
+    `exiting` is the process ID of the secondary that has left it. Raises CheckpointdError.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     for _ in range(round(RETENTION_NS / 1e9 / POLL)):
         if any(each.role == "secondary" and each.pid != exiting for each in registry.running(run_dir)):

@@ -36,9 +36,10 @@ def answer(
     guest_here: bool,
     facts: ReplicaFacts = NO_REPLICA,
 ) -> CheckReply:
-    """Test what a failover needs, including the fence device. This takes seconds, and may hang.
+    """Test what a failover to this host needs, including the fence device, and return the reply to `check`. This takes
+    seconds, and may hang.
 
-    `address`: of the primary's host. `guest_here`: a domain of this guest already runs on this host.
+    `address` is that of the primary's host. `guest_here`: a domain of this guest already runs on this host.
     """
     info = check.info
     results = readiness.results(info, colo=check.colo)

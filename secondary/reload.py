@@ -15,7 +15,9 @@ log = logging.getLogger(__name__)
 
 
 def reload(load: Callable[[], SecondaryOptions], syncs: SyncQueue, lists: AllowLists) -> tuple[bool, int | None]:
-    """Handle a ReloadSecondary. Raises the UsageError of `load`, and has then changed nothing."""
+    """Read the options again with `load`, and apply --sync-rate and the allow-lists. Return whether they have changed,
+    and the new rate. If `load` raises UsageError, nothing is changed.
+    """
     options = load()
     rate = options.sync_rate
     changed = lists.update(options) or rate != syncs.rate
@@ -28,7 +30,7 @@ def reload(load: Callable[[], SecondaryOptions], syncs: SyncQueue, lists: AllowL
 
 
 def on_hangup(load: Callable[[], SecondaryOptions], syncs: SyncQueue, lists: AllowLists) -> None:
-    """Reload for SIGHUP. The log has the result."""
+    """Reload the options after a SIGHUP, and log the result. Invalid options change nothing."""
     log.info("Received SIGHUP, reloading.")
     try:
         reload(load, syncs, lists)

@@ -111,8 +111,9 @@ ServiceEvent = VolumesProbed | RequestDone
 
 
 class SecondaryService:
-    """Serves on the thread that calls run(), the server thread, until stop(). The constructor binds both ports and
-    loads the state of an earlier process. It raises WireError or StateError.
+    """The secondary daemon, which routes the primaries' messages to the guests' drivers. The thread that calls run()
+    becomes the server thread. The constructor binds both ports and loads the state of an earlier process. It raises
+    WireError or StateError.
     """
 
     def __init__(
@@ -246,7 +247,7 @@ class SecondaryService:
         )
 
     def agent_poll(self, obstacle: Problem | None, valid_ns: int, guests: Mapping[str, Problem]) -> SecondaryStatus:
-        """Handle an AgentPoll."""
+        """Record from the agent's poll whether it could complete a failover, and return the daemon's status."""
         self._agent.polled(AgentPoll(obstacle, valid_ns, guests))
         return self.status()
 
@@ -407,12 +408,16 @@ class SecondaryService:
             respond(reply)
 
     def _may_be_up_to_date(self, record: Ownership) -> bool:
-        """For a guest without a driver. A quarantined one may be in the middle of storing the flag."""
+        """Return whether the up-to-date flag may be set for a guest that has no driver. The failed driver of a
+        quarantined guest may still be storing it.
+        """
         is_quarantined = record.uuid in self._guests.quarantined
         return record.up_to_date or (is_quarantined and may_become_up_to_date(record))
 
     def _on_handover(self, peer: Peer, header: Header, handover: messages.Handover) -> None:
-        """Without a reply, the primary keeps its guest paused and repeats the message."""
+        """Answer a HANDOVER from the guest's driver, or else from its ownership record. If neither has a reply, the
+        primary keeps its guest paused and repeats the message.
+        """
         uuid = handover.uuid
         driver = self._guests.drivers.get(uuid)
         if self._guests.has_quarantined_replica(uuid) or (driver and driver.on_handover(peer, header, handover.fault)):
@@ -509,7 +514,7 @@ class SecondaryService:
 
     @cached_property
     def _is_powering_off(self) -> bool:
-        """Queried once, because that blocks the server thread."""
+        """Whether this host is powering off. Queried only once, because the query blocks the server thread."""
         return poweroff.has_begun(self._options.run_dir) or (systemd.is_service() and systemd.is_powering_off())
 
     def _may_exit(self) -> bool:

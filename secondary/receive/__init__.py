@@ -1,1 +1,1 @@
-"""Receives epochs: assembles frames into parts, and has them acked and committed. Start with receiver.py."""
+"""Assembles received frames into the parts of an epoch, within a memory budget. Start with assembler.py."""

@@ -58,7 +58,9 @@ class PartBuffer:
         self.end = end
 
     def claim_rest(self, *, urgent: bool) -> bool:
-        """Reserve memory for all of a starved part. Return False if it has to keep waiting."""
+        """Reserve memory for the entire part, whose frames were dropped for lack of it. Return False if it must
+        wait.
+        """
         assert self.end is not None, "its length is known"
         self.starved = not self.memory.claim(_size(self.end), urgent=urgent)
         return not self.starved
@@ -126,7 +128,8 @@ class EpochAssembler:
 
     Invariant 2: a partial epoch leaves no trace. Frames are kept only here until their part is complete. A frame of a
     higher epoch, a new session or a protocol error discards them. Each Part is returned once, and only after acked()
-    for the one before. While a pre-copy part waits for that, the frames of the next are kept, so that the link is busy.
+    for the one before. While a pre-copy part waits for its ack, the frames of the next are kept, so that the link stays
+    busy.
     """
 
     def __init__(
@@ -138,7 +141,9 @@ class EpochAssembler:
         first_epoch: int,
         urgent: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`first_epoch`: frames of earlier epochs are ignored. `urgent`: whether the guest has a replica."""
+        """Start at `first_epoch`, and ignore the frames of earlier epochs. `urgent` returns whether the guest has a
+        replica, which gives its parts precedence in the `budget`.
+        """
         self._info = info
         self._key = key
         self._codec = FrameCodec()
@@ -190,10 +195,12 @@ class EpochAssembler:
         return self._completed() if ends else buffer.join()
 
     def query(self, epoch: int, part: int) -> Missing | Ack | None:
-        """Return the reply to QUERY: the part's missing frames, or its ack. None: the part waits.
+        """Return the reply to QUERY: the part's missing frames, or its ack. Return None if the part is waiting without
+        progress.
 
-        Missing without ranges restarts the primary's timeouts, also those that end a throttle and backpressure. So it
-        is returned only if the work for which the part waits has advanced since the last query.
+        A Missing without ranges means that the part is deferred. It restarts the primary's timeouts, including those
+        that end a throttle and backpressure. So it is returned only if the work for which the part waits has advanced
+        since the last query.
         """
         buffer, budget, deferred = self._current, self._budget, Missing(epoch, part, ())
         advanced, others_advanced = budget.steps != self._steps, budget.shared_steps != self._shared_steps
@@ -212,7 +219,9 @@ class EpochAssembler:
         return Missing(epoch, part, buffer.gaps())
 
     def tick(self) -> Missing | None:
-        """Request a starved part once there is memory for it. A part that has arrived early gives way to others."""
+        """Retry the reservation of a part that lacks memory, and return the request for its frames if that succeeds. If
+        other guests wait for memory, drop the frames of a part that has arrived ahead of its turn.
+        """
         if (early := self._next) and early.memory.is_wanted and (early.starved or early.memory.is_charged):
             early.starved = True
             early.close()  # also leaves the queue, where it would block the others until the ack
@@ -224,7 +233,9 @@ class EpochAssembler:
         return None
 
     def acked(self, epoch: int, part: int, *, final: bool) -> Part | Missing | None:
-        """Advance to the next part. If its PART_END has arrived, return what frame() would have."""
+        """Advance to the next part after an ack. If the next part's PART_END has already arrived, return the complete
+        Part, or the request for its missing frames.
+        """
         if (epoch, part) != self.current:
             return None  # the primary has aborted that epoch meanwhile
         if final:
@@ -257,7 +268,9 @@ class EpochAssembler:
     # ------------------------------------------------------------ parts
 
     def _completed(self) -> Part | Missing | None:
-        """Return the result of the current part's PART_END. A starved part is requested only once it has memory."""
+        """Return the current part if it is complete after its PART_END, or else the request for its missing frames.
+        Return None while it waits for memory.
+        """
         buffer = self._current
         return buffer.join() or (None if buffer.starved else Missing(*self.current, buffer.gaps()))
 

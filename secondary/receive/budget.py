@@ -20,8 +20,8 @@ MAX_OVERTAKES: Final = 16
 
 
 class ReceiveBuffer(NamedTuple):
-    """The budgets of a host, or of one guest. They are separate, because what an epoch retains until its commit must
-    never take the memory that its next part needs.
+    """The three memory budgets for incoming data, of a host or of one guest. They are separate, because what an epoch
+    retains until its commit must never take the memory that its next part needs.
     """
 
     parts: Budget  # from their first frame until their admission or, for a final part, its commit
@@ -30,7 +30,9 @@ class ReceiveBuffer(NamedTuple):
 
     @classmethod
     def of_host(cls, options: SecondaryOptions, memory_total: int) -> ReceiveBuffer:
-        """`memory_total`: in bytes; on Xen, that of dom0. Allocates nothing."""
+        """Return a host's budgets, from --receive-buffer or else from `memory_total`, the host's memory in bytes (on
+        Xen, dom0's). Allocates nothing.
+        """
         size = options.receive_buffer or min(max(memory_total // HOST_SHARE, DEFAULT_MIN), DEFAULT_MAX)
         allowance = min(size // ALLOWANCE_SHARE, ALLOWANCE_MAX)
         # A part keeps its memory while its guest's storage hangs. The spare memory holds a part of another guest,
@@ -39,7 +41,9 @@ class ReceiveBuffer(NamedTuple):
         return cls(parts, Budget(size // 2), Budget(size // 2, allowance // 2))
 
     def maximum(self, guests: int) -> int:
-        """Return the most bytes that so many guests can reserve. One that fills a limit has no allowance beside it."""
+        """Return the most bytes that this number of guests can reserve together. One guest's allowance is not counted,
+        because a guest that fills a limit has no allowance in addition.
+        """
         others = max(0, guests - 1)
         return sum(each.limit + (each.spare if others else 0) + others * each.allowance for each in self)
 
@@ -53,7 +57,7 @@ class ReceiveBuffer(NamedTuple):
         return ReceiveBuffer(*(each.account() for each in self))
 
     def release_all(self) -> None:
-        """Release the reservations of this guest, whose owners have failed."""
+        """Release all of this guest's reservations, after an internal error has stopped the code that holds them."""
         for budget in self:
             for reservation in list(budget.reservations):
                 reservation.release()
@@ -70,18 +74,20 @@ class _Pool:
 
 
 class Budget:
-    """One guest's account of a shared limit. Thread-safe.
+    """One guest's account of a memory limit that all guests share. Thread-safe.
 
     An account that stays within its allowance is never refused, and is not charged to the limit. So a quiet guest is
-    independent of busy ones. The others are charged in full. No account can take the spare memory in addition to the
-    entire limit, so one that never releases its memory leaves that much to the others.
+    independent of busy ones. Any other account is charged in full. One account can take at most the limit, so even if
+    it never releases its memory, the spare memory remains for the others.
 
     A part without memory joins a queue, and releases what it is charged for, so that two parts cannot deadlock. At the
     head of the queue it is reserved in full, so that it is retransmitted only once.
     """
 
     def __init__(self, limit: int, allowance: int = 0, *, spare: int = 0) -> None:
-        """All are in bytes: `limit` and `allowance` for each account, and `limit` plus `spare` for all together."""
+        """Create the first account of a new pool. Each account may reserve `limit` bytes, and is not charged while it
+        stays within `allowance` bytes. All accounts together may be charged `limit` plus `spare` bytes.
+        """
         self.limit = limit
         self.allowance = allowance
         self.spare = spare
@@ -99,7 +105,9 @@ class Budget:
 
     @property
     def shared_steps(self) -> int:
-        """Increases while any account that is charged receives frames or makes progress, and so will free memory."""
+        """A counter of all guests' progress toward freeing memory. It increases whenever an account that is charged
+        receives a frame or calls progressed().
+        """
         return self.pool.steps
 
     def progressed(self) -> None:
@@ -116,7 +124,7 @@ class Budget:
 
 
 class Reservation:
-    """The memory of one part, of a pre-copy buffer, or of disk writes. Its owner releases it."""
+    """The bytes of a Budget that one part, a pre-copy buffer or disk writes hold. Its owner has to release it."""
 
     def __init__(self, budget: Budget) -> None:
         self.size = 0  # bytes
@@ -169,13 +177,13 @@ class Reservation:
 
     @property
     def awaits_own_guest(self) -> bool:
-        """Whether an earlier part of the same guest still has memory. This one cannot be admitted until then."""
+        """Whether an earlier part of the same guest still holds memory, and so has to be processed before this one."""
         with self._pool.lock:
             return self._others() > 0
 
     @property
     def is_wanted(self) -> bool:
-        """Whether others wait for memory."""
+        """Whether another reservation is queued for memory."""
         with self._pool.lock:
             return any(other is not self for other in self._pool.waiting)
 

@@ -177,8 +177,8 @@ class Part:
     final: bool  # the last part of its epoch; the others are pre-copy parts
     memory: Reservation  # released by EpochReceiver, once
     content: dict[Section[Any], Any] = field(default_factory=dict)
-    _keeps_pages: bool | None = field(default=None, init=False)  # None: neither of the two methods has been called
-    _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)  # guards that
+    _keeps_pages: bool | None = field(default=None, init=False)  # None: before keep_pages() or drop_pages()
+    _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)  # for that field
 
     def keep_pages(self) -> None:
         """Prevent drop_pages() from now on. Raises PagesDroppedError if it has been called. Thread-safe."""
@@ -190,7 +190,7 @@ class Part:
             self._keeps_pages = True
 
     def drop_pages(self) -> None:
-        """Free the pages and their reservation, unless keep_pages() has been called. Thread-safe."""
+        """Free the part's pages and their reservation for other guests, unless keep_pages() was called. Thread-safe."""
         with self._lock:
             if self._keeps_pages is None:
                 self._keeps_pages = False
@@ -199,7 +199,7 @@ class Part:
 
     @property
     def work(self) -> int:
-        """An estimate of the bytes that the part's admission and commit pass over."""
+        """An estimate of the bytes that the part's admission and commit read or write."""
         listed = sum(map(len, self[ZERO])) // 8 + len(self[AUDIT]) // AUDIT_ENTRY.size
         return self.memory.size + listed * PAGE_SIZE + DELTA_WORK * sum(map(len, self[DELTAS]))
 

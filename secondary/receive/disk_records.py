@@ -26,7 +26,7 @@ def split_unchanged(payload: BytesLike) -> list[UnchangedRegion]:
 
 
 def regions_fault(payload: BytesLike, disks: Mapping[str, int]) -> str | None:
-    """Return the `problem` of a FrameError if a RESYNC or HOLES payload is malformed. `disks`: the size of each."""
+    """Return why a RESYNC or HOLES payload is invalid, or None. `disks` has each disk's size in bytes."""
     sizes, regions = [*disks.values()], RegionSet.unpack(payload)
     if regions.disk >= len(sizes) or regions.end > region_count(sizes[regions.disk]):
         return f"names regions {regions.first} to {regions.end} of disk {regions.disk}, which do not exist"

@@ -25,7 +25,7 @@ class DigestSource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DigestsComputed:
-    """The content of the next frame of `sender`."""
+    """A job has computed the page digests for the next DIGESTS frame of `sender`."""
 
     sender: DigestSender
     digests: bytes
@@ -37,7 +37,7 @@ class DigestSender:
     def __init__(
         self, hello: Hello, source: DigestSource, jobs: JobQueue[DigestsComputed], server: ReplicationServer, peer: Peer
     ) -> None:
-        """`jobs`: of the thread that may access `source`. `peer`: the bulk connection of the request."""
+        """Start to send the digests to `peer`, the request's bulk connection. `jobs` may access `source`."""
         self._session = hello.session
         self._term = hello.term
         self._nr_pfns = hello.info.nr_pfns
@@ -64,7 +64,7 @@ class DigestSender:
         self._jobs.submit(lambda: DigestsComputed(self, self._source.digests(first, count)))
 
     def on_computed(self, digests: bytes) -> None:
-        """Send the next frame."""
+        """Send the computed `digests` as the next frame, and start to compute the following one."""
         if self._done:
             return
         payload = self._first.to_bytes(8, "little") + digests

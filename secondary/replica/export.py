@@ -23,7 +23,9 @@ class ImageExporter:
         self._directory = directory
 
     def export(self, uuid: str, static_records: bytes, replica: Replica) -> Path | None:
-        """Write the committed epoch, if any, and return its path. Raises OSError, StreamError or UsageError."""
+        """Write the replica's committed epoch to a file in place of the last one, and return its path. Return None if
+        there is no complete epoch. Raises OSError, StreamError or UsageError.
+        """
         if replica.state is not ImageState.COMPLETE:
             return None
         make_private_directory(self._directory)

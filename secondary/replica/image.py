@@ -28,7 +28,7 @@ class Image:
     """The pages of a replica, indexed by pfn. Space is reserved extent by extent before they are written."""
 
     def __init__(self, uuid: str, nr_pfns: int, memory: ReplicaMemory) -> None:
-        """Takes ownership of `memory`, which has `nr_pfns` pages and no reserved extent."""
+        """Create an empty image, which takes ownership of `memory`: `nr_pfns` pages, with no extent reserved yet."""
         self.nr_pfns = nr_pfns
         self.max_pages = nr_pfns  # the guest's memory limit (DomainInfo.max_pages); the owner of the image sets it
         self.populated = native.Bitmap(nr_pfns)
@@ -49,15 +49,15 @@ class Image:
         return min(self._reserved.count() * EXTENT_PAGES, self.nr_pfns) * PAGE_SIZE
 
     def is_destroyed(self) -> bool:
-        """See ReplicaMemory."""
+        """Return whether the domain that has the pages was destroyed. See ReplicaMemory."""
         return self._memory.is_destroyed()
 
     def leave(self) -> None:
-        """See ReplicaMemory."""
+        """Make close() leave the pages for the next secondary process. See ReplicaMemory."""
         self._memory.leave()
 
     def close(self) -> None:
-        """See ReplicaMemory.close()."""
+        """Free the checksums, and close the backend's memory. See ReplicaMemory.close()."""
         self.checksums.close()
         self._memory.close()
 
@@ -73,7 +73,9 @@ class Image:
                 yield list(range(at, at + count)), contents
 
     def _apply(self, part: Part) -> None:
-        """Write a part whose space is reserved and whose bases are verified. The caller holds the lock."""
+        """Write a part's pages and deltas into the image. Their space must be reserved, and the deltas' bases verified.
+        The caller holds the lock.
+        """
         for deltas in part[DELTAS]:  # first, because an invalid part may also drop their pages
             native.patch(self.address, deltas, self.checksums)
         for words in part[UNPOPULATED]:
@@ -123,7 +125,9 @@ class Image:
                 return
 
     def _release_unused(self) -> None:
-        """Free some extents without a populated page. Only directly after a commit does no part depend on them."""
+        """Free up to RELEASE_EXTENTS extents that have no populated page. Call this only directly after a commit,
+        because at any other time an admitted part may depend on them.
+        """
         if not self._may_have_unused:
             return
         bits, width = bytes(self.populated), EXTENT_PAGES // 8
@@ -140,8 +144,8 @@ class Image:
                 log.debug("%s: Cannot free extent %d of the replica: %s", self._uuid, extent, error)
 
     def prefault(self, lists: Iterable[BytesLike]) -> None:
-        """Prefault the extents of the pages in `lists`. Only for pages with data: zero pages are neither cleared nor
-        mapped before they change.
+        """Prefault the extents of the pages in `lists`, so that the commit takes no page faults. Pass only pages with
+        data: zero pages are neither cleared nor mapped before they change.
         """
         for extent in self._missing(self._mapped, lists):
             offset = extent * EXTENT_BYTES

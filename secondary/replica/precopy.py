@@ -24,11 +24,13 @@ from checkpointd.wire.stream.records import PFN_MASK, TYPE_SHIFT, TYPES_WITH_DAT
 
 
 class BufferFullError(StateError):
-    """A pre-copy part does not fit beside the replica. Without a committed epoch, it needs no buffer."""
+    """A pre-copy part does not fit beside the replica. It can be admitted once the replica's epoch is invalidated,
+    because it then goes directly into the image.
+    """
 
 
 class SpillError(NoSpaceError):
-    """The spill file has failed, so acknowledged pre-copy parts may be lost. Only a new session repeats them."""
+    """The spill file has failed, so acknowledged pre-copy parts may be lost. Only a new session sends them again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,7 @@ class PrecopyBuffer:
     """
 
     def __init__(self, name: str, image: Image, space: PrecopySpace) -> None:
-        """`image`: has the committed epoch. Raises BufferFullError."""
+        """Create an empty buffer for the epoch after the one that `image` has. Raises BufferFullError."""
         self._image = image
         self._nr_pfns = nr_pfns = image.nr_pfns
         self._space = space
@@ -70,8 +72,8 @@ class PrecopyBuffer:
                 bases.verify(deltas, key)
 
     def take(self, part: Part) -> None:
-        """Apply a pre-copy part whose bases are verified. Raises BufferFullError, and then changes nothing. Raises
-        SpillError and DeltaBaseError, after which the part's pages are undefined.
+        """Add a pre-copy part to the buffer, after verify_bases(). Raises BufferFullError, and then changes nothing.
+        Raises SpillError and DeltaBaseError, after which the part's pages are undefined.
         """
         data = self._bitmap([*map(words_of, part[PAGES]), *patched_words(part)])
         spill = None if self._allocate_memory(data) else self._allocate_spill(data)
@@ -118,7 +120,7 @@ class PrecopyBuffer:
         checksums.update(self._checksums, in_memory)
 
     def add_to(self, changed: native.Bitmap) -> None:
-        """Mark the pages that merge() changes."""
+        """Add the pages that merge() changes to the bitmap `changed`."""
         changed.update(self._listed)
 
     def close(self) -> None:
@@ -129,7 +131,9 @@ class PrecopyBuffer:
             self._spill.close()
 
     def _batches(self, part: Part) -> Iterator[tuple[native.BasePages, bytes, memoryview]]:
-        """Yield each batch of split_deltas() with its bases. Reading them requires _loaded() and the image's lock."""
+        """Yield the part's deltas in batches: the pages to which they apply, their pfn words, and the deltas. To read
+        those pages, the caller needs _loaded() and the image's lock.
+        """
         if not part[DELTAS]:
             return
         holes = self._pages - self._allocated - self._spilled  # reading one would allocate it
@@ -155,7 +159,7 @@ class PrecopyBuffer:
         return pfns
 
     def _allocate_memory(self, pfns: native.Bitmap) -> bool:
-        """Return False if the budget or the host has no memory for these pages."""
+        """Allocate the buffer's memory for these pages. Return False if the budget or the host does not have enough."""
         before, new = self._reserved.size, pfns - self._allocated
         if not self._reserved.resize(before + new.count() * PAGE_SIZE):
             return False

@@ -49,7 +49,7 @@ class Replica(Image):
     """
 
     def __init__(self, uuid: str, nr_pfns: int, space: PrecopySpace, memory: ReplicaMemory) -> None:
-        """`space`: for the pre-copy buffer. Takes ownership of `memory`."""
+        """Create a replica without an epoch, which takes ownership of `memory`. `space` is for the pre-copy buffer."""
         super().__init__(uuid, nr_pfns, memory)
         self.state = ImageState.SYNCING
         self.epoch: int | None = None  # the committed epoch, if any
@@ -74,7 +74,8 @@ class Replica(Image):
     def digests(self, key: native.DigestKey, first: int, count: int) -> bytes:
         """Return the digests of `count` pages from pfn `first`, as native.digest_image() does.
 
-        Without an epoch, this also stores their checksums: a full sync keeps a page only if it has this digest.
+        While there is no epoch, this also stores the pages' checksums, because a full sync does not send a page whose
+        digest matches.
         """
         with self.lock:
             checksums = self.checksums if self.state is ImageState.SYNCING else None

@@ -1,8 +1,8 @@
 """Retains a guest's pages on a host that has no replica of it, as the initial content of its next replica.
 
 The pages come from an invalidated replica, from the stale domain of a former owner, or from an earlier secondary
-process. They are no epoch, and nothing depends on their content: a full sync compares each by its digest. So every
-failure here only makes that sync longer (docs/design/secondary.md, "Retained memory").
+process. They are not a consistent epoch, and nothing depends on their content: a full sync compares each by its digest.
+So every failure here only makes that sync longer (docs/design/secondary.md, "Retained memory").
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ CLOSE_WAIT: Final = 30.0  # s that the exit waits for a thread, which may have t
 
 
 class RetainedReplica:
-    """A replica without an epoch. The ReplicaWorker that has created it continues with it, and copies no page."""
+    """A replica whose epoch was invalidated, kept as retained memory. The ReplicaWorker that has created it reuses it
+    for the next session, without copying a page.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self.size = replica.size
@@ -38,7 +40,7 @@ class RetainedReplica:
         self._replica: Replica | None = replica
 
     def take(self) -> Replica | None:
-        """Return the replica, which close() then leaves open."""
+        """Pass the replica's ownership to the caller, so that close() leaves it open. Return None if it was taken."""
         replica, self._replica = self._replica, None
         return replica
 
@@ -62,7 +64,9 @@ def is_superseded(before: Ownership, now: Ownership) -> bool:
 
 
 class Retention:
-    """The pages of one guest. A thread maps them, and frees them unless a session takes them in time. Thread-safe."""
+    """The retained pages of one guest. A thread maps them, and frees them unless a session takes them in time.
+    Thread-safe.
+    """
 
     def __init__(
         self,
@@ -72,7 +76,7 @@ class Retention:
         has_expired: Callable[[], bool],
         stopping: threading.Event,
     ) -> None:
-        """Start the thread. `stopping` ends the mapping, and any move into a replica."""
+        """Start the thread that maps the pages with `acquire`. `stopping` ends that, and any move into a replica."""
         self.size = 0  # bytes, from the end of the mapping until the memory is freed or belongs to a replica
         self._uuid = uuid
         self._records = records
@@ -87,7 +91,7 @@ class Retention:
 
     @property
     def is_mapping(self) -> bool:
-        """Whether the domain that has the pages is still needed."""
+        """Whether the pages are still being mapped, so that the domain that has them must not be destroyed yet."""
         return not (self._mapped.is_set() or self._has_expired())
 
     @property
@@ -99,7 +103,7 @@ class Retention:
         return self._cancelled.is_set() or self._stopping.is_set()
 
     def cancel(self) -> None:
-        """Have the memory freed. Never blocks."""
+        """Make the retention's thread free the pages. Never blocks."""
         self._cancelled.set()
 
     def wait(self, timeout: float) -> None:
@@ -108,7 +112,9 @@ class Retention:
 
     @contextmanager
     def take(self) -> Iterator[Pages | None]:
-        """Provide the pages once they are mapped, unless they are freed. Afterwards, free what is left of them."""
+        """Return a context that waits until the pages are mapped, and provides them, or None if they are freed. At its
+        end, the pages that the caller has not moved into a replica are freed.
+        """
         self._mapped.wait()
         with self._lock:
             pages, self._pages = self._pages, None
@@ -123,7 +129,7 @@ class Retention:
                     self.size = 0
 
     def leave(self) -> None:
-        """Have the pages outlast this process, once they are mapped. Call cancel() afterwards."""
+        """Wait until the pages are mapped, and mark them to be left for the next process. Call cancel() afterwards."""
         self._mapped.wait(CLOSE_WAIT)
         with self._lock:
             if self._pages is not None:
@@ -160,7 +166,7 @@ class Retention:
 
 
 class Retentions:
-    """The last Retention of each guest. Thread-safe."""
+    """The retained memory of all guests on this host, as at most one Retention for each. Thread-safe."""
 
     def __init__(self, hypervisor: Hypervisor, records: OwnershipStore, clock: Callable[[], int]) -> None:
         self._hypervisor = hypervisor
@@ -179,7 +185,9 @@ class Retentions:
         self._by_guest[uuid] = new
 
     def retain_domain(self, guest: str, domain: str) -> bool:
-        """Handle a RetainMemory request. Never blocks. For one caller at a time."""
+        """Start to retain the memory of a stale `domain` of `guest`, a UUID, unless that has begun already. Return
+        whether the domain is no longer needed, and may be destroyed. Never blocks. For one caller at a time.
+        """
 
         def acquire(interrupted: Callable[[], bool]) -> RetainedMemory | None:
             found = (each for each in self._hypervisor.domains() if (each.uuid, identity_of(each)) == (guest, domain))
@@ -219,7 +227,9 @@ class Retentions:
         self._stopping.set()
 
     def close(self, may_leave: Callable[[], bool] = lambda: False) -> None:
-        """Free all pages, or leave them for the next process. `may_leave` is called only if there are any."""
+        """Free all retained pages, or leave them for the next process if `may_leave` returns True. That is called only
+        if there are pages.
+        """
         self.stop()
         available = [each for each in self._by_guest.copy().values() if each.is_available]
         if available and may_leave():

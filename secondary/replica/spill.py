@@ -35,7 +35,7 @@ class SpillFile:
     """
 
     def __init__(self, directory: Path, nr_pfns: int, progressed: Callable[[], None]) -> None:
-        """`progressed` is called after each step of I/O."""
+        """Create an empty file in `directory`. `progressed` is called after each step of I/O."""
         self._directory = directory
         self._progressed = progressed
         # By pfn: its slot plus 1, or 0. Allocated on first use.
@@ -70,7 +70,7 @@ class SpillFile:
         self._progressed()
 
     def flush(self) -> None:
-        """Wait for all writes, whose errors the kernel reports only now."""
+        """Sync the file, and so raise any write error, which the kernel reports only now."""
         os.fdatasync(self._fd)
         self._unflushed = 0
 
