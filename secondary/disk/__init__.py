@@ -1,8 +1,8 @@
 """Keeps one guest's disks on the secondary at a consistent epoch, even across a power failure.
 
-replica.py is the entry point. store.py writes epochs to the volumes through the journal (journal.py) and the spool
-file (spool.py). resync.py writes to them directly, under an undo log (undo.py). samples.py detects replaced
-volumes, and recovery.py makes them bootable without the secondary.
+replica.py is the entry point. store.py writes epochs to the volumes through the journal (journal.py) and the spool file
+(spool.py). resync.py writes to them directly, under an undo log (undo.py). samples.py detects replaced volumes, and
+recovery.py makes a replica's volumes bootable without the secondary.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Estimates the *apply lag*: how long the volumes need for a guest's committed writes. A takeover waits for them.
+"""Estimates the *apply lag*: the time to write a guest's committed writes to its volumes. A takeover waits that long.
 
 The unit of work is the *cost* of writes: their bytes, and SEEK_COST for each separate range. The time per cost is
-measured while the volumes are written, so it includes the neighbours' load.
+measured while the volumes are written, so it includes the load of other guests on the same storage.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ MIN_SAMPLE_TIME: Final = 0.1  # s
 MIN_SAMPLE_COST: Final = 16 * SEEK_COST
 WINDOW: Final = 0.25  # s of writes in one epoch; two or three epochs are ahead of a client's reply
 MIN_WINDOW: Final = 64 << 10  # bytes; a database's commit fits
-TARGET: Final = 0.5  # s; further writes wait while a device has more. The writes of one epoch come on top
-MAX_DELAY: Final = 1.0  # s for which that delays the last part of an epoch, and with it the guest's clients
-LIMIT: Final = 3.0  # s; with more, the guest is not protected. A failover's peer timeout hides most of this
+TARGET: Final = 0.5  # s of lag above which further writes wait. The writes of one epoch come on top
+MAX_DELAY: Final = 1.0  # s; the longest wait of an epoch's last part, which delays the guest's clients
+LIMIT: Final = 3.0  # s of lag above which the guest is not protected. A failover's peer timeout hides most of this
 TAKEOVER_FLUSHES: Final = 15  # for the journal, the change logs and the ownership record; estimated from timings
 FLUSH_SAMPLES: Final = 3  # the shortest of so many flushes counts, because single ones are slow on any busy disk
 SLOW_FLUSH: Final = Problem(
@@ -40,35 +40,39 @@ BEHIND: Final = Problem(
 
 
 def cost_of(writes: WriteSet) -> int:
-    """Return the cost of these writes. Zeros count like data, because not every volume can skip them."""
+    """Return the cost of these writes: their bytes, plus SEEK_COST for each separate range. Zeros count like data,
+    because not every volume can skip them.
+    """
     ranges, nbytes = writes.footprint()
     return ranges * SEEK_COST + nbytes
 
 
 class ApplyLag:
-    """The apply lag of one guest. The thread that writes to the volumes measures, and any thread may read."""
+    """Estimates how long one guest's volumes need to catch up with its committed writes. The thread that writes to the
+    volumes takes the measurements, and any thread may read the results.
+    """
 
     def __init__(self, host: list[ApplyLag] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
-        """`host`: the list that all guests share. `clock` returns s."""
-        self.cost = 0  # of the committed writes that are not synced to the volumes; set by the store
-        self._host = [] if host is None else host  # those with open volumes
+        """Start without a measurement. `host` is the list of open lags that all guests share. `clock` returns s."""
+        self.cost = 0  # cost_of() the committed writes that are not synced to the volumes; set by the store
+        self._host = [] if host is None else host  # the lags of all guests with open volumes
         self.devices: frozenset[str] = frozenset()
         self._clock = clock
         self._time_per_cost = 0.0  # s; 0: no measurement has been long enough
         self._bytes_per_cost = 1.0  # of the last measurement
         self._started: float | None = None  # of the measurement in progress
-        self._written_cost = self._written_bytes = 0  # in it
+        self._written_cost = self._written_bytes = 0  # during that measurement
         self._progressed = 0.0  # the time of its start, or of its last write
         self._delayed_since: float | None = None  # of the part that must_wait() delays
         self._flushes = deque([0.0], maxlen=FLUSH_SAMPLES)  # s; of the journal
 
     def open(self, devices: Iterable[str]) -> None:
-        """Share the lag with all guests whose volumes are on one of these physical devices."""
+        """Register the physical `devices` below the volumes, so that the lags of all guests on a device are added."""
         self.devices = frozenset(devices)
         self._host.append(self)
 
     def close(self) -> None:
-        """Undo open(), because the volumes are closed. Idempotent."""
+        """Reset the lag and stop sharing it with other guests, because the volumes are closed. Idempotent."""
         self.cost, self._delayed_since = 0, None
         self._flushes.append(0.0)
         if self in self._host:
@@ -76,42 +80,50 @@ class ApplyLag:
 
     @property
     def seconds(self) -> float:
-        """The estimated time until the devices below the volumes have the committed writes of all their guests."""
+        """The estimated apply lag in s, including that of all other guests whose volumes share a physical device."""
         sharing = {self, *(each for each in [*self._host] if each.devices & self.devices)}
         return sum(each.own_seconds for each in sharing)
 
     @property
     def own_seconds(self) -> float:
-        """The share of this guest in `seconds`."""
+        """The estimated time in s to apply only this guest's committed writes."""
         return max(self.cost - self._written_cost, 0) * self._time_per_cost
 
     @property
     def write_window(self) -> int | None:
-        """The bytes of writes like the recent ones that the volumes take in WINDOW. None: no limit is known."""
+        """The bytes that the volumes can write in WINDOW seconds, if the writes are as scattered as the recent ones.
+        None: their speed is not known.
+        """
         time_per_cost = self._time_per_cost
         return max(round(WINDOW / time_per_cost * self._bytes_per_cost), MIN_WINDOW) if time_per_cost else None
 
     @property
     def is_behind(self) -> bool:
-        """Whether further writes should wait. A guest without unapplied writes never waits for its neighbours."""
+        """Whether the lag exceeds TARGET, so that further writes should wait. A guest without unapplied writes is never
+        behind, whatever the lag of other guests is.
+        """
         return self.cost > 0 and self.seconds > TARGET
 
     @property
     def problem(self) -> Problem | None:
-        """Why a takeover would take too long. No estimate covers a write or a flush that does not return."""
+        """Why a takeover would take too long, or None: the lag exceeds LIMIT, a write or flush of the volumes has been
+        pending for that long, or the journal's flushes are slow.
+        """
         waited = 0.0 if self._started is None else self._clock() - self._progressed
         if self.cost > 0 and max(self.seconds, waited) > LIMIT:
             return BEHIND
         return SLOW_FLUSH if TAKEOVER_FLUSHES * min(self._flushes.copy()) > LIMIT else None
 
     def time_flush(self, sync: Callable[[], object]) -> None:
-        """Call the journal's sync(), and measure it."""
+        """Call `sync`, which flushes the journal, and record its duration."""
         started = self._clock()
         sync()
         self._flushes.append(self._clock() - started)
 
     def must_wait(self, *, final: bool) -> bool:
-        """Return whether a part with writes has to be offered again later. `final`: it is the last of its epoch."""
+        """Return whether a part with disk writes has to wait and be retried, because the volumes are behind. A `final`
+        part, the last of its epoch, waits for at most MAX_DELAY.
+        """
         now = self._clock()
         since = now if self._delayed_since is None else self._delayed_since
         waits = self.is_behind and not (final and now - since >= MAX_DELAY)
@@ -119,7 +131,7 @@ class ApplyLag:
         return waits
 
     def start(self) -> None:
-        """Begin a measurement."""
+        """Begin to measure the speed of the volumes, before batches are written to them."""
         self._written_cost = self._written_bytes = 0
         self._progressed = self._started = self._clock()
 

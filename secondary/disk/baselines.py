@@ -6,8 +6,8 @@ the file UUID.sessions beside it translates that into the session's identifier. 
 it has a valid change log, as the old primary's has after a failover, and as a replica has during a resync.
 
 After a disk overlay was merged, the journal still names the same epoch. The merged regions are recorded in the same
-file as the sessions, so no process can find the sync point without them. The file also has the inherited bitmaps
-(inheritance.py) of closed volumes.
+file as the sessions, so no process can read the sync point and miss these regions. The file also has the inherited
+bitmaps (inheritance.py) of closed volumes.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 
 class SessionRange(NamedTuple):
-    """Identifies the epochs of one term from `first` on, up to the next session's."""
+    """Maps epochs to the session that sent them: those of `term`, from `first` up to the next session's first."""
 
     identifier: str
     term: int
@@ -82,7 +82,9 @@ class _SessionsFile:
     inherited: _Inherited | None = None
 
     def merged(self, synced: EpochId, disk: str, size: int) -> bytes:
-        """Return the bitmap of the regions in which a disk of `size` bytes may differ from the epoch `synced`."""
+        """Return the regions of a disk of `size` bytes that a merged overlay has changed since the epoch `synced`, as
+        one byte for each region.
+        """
         dirty = self.merge.dirty.get(disk, b"") if self.merge and self.merge.synced == synced else b""
         return dirty[: region_count(size)].ljust(region_count(size), b"\0")
 
@@ -94,9 +96,11 @@ def sync_point(sessions: Iterable[SessionRange], epoch: EpochId) -> SyncPoints |
 
 
 def with_session(sessions: list[SessionRange], new: SessionRange, stored: Iterable[EpochId]) -> list[SessionRange]:
-    """Return `new`, and those of `sessions` that identify the `stored` epochs. Pure.
+    """Return the session list to store when the session `new` starts: `new`, followed by each of `sessions` that has
+    sent one of the `stored` epochs. Pure.
 
-    A primary whose state directory was restored can repeat epoch numbers. Such numbers then identify no session.
+    A primary whose state directory was restored can repeat epoch numbers. If the range of `new` would include a stored
+    epoch, the result is only `new`, starting after that epoch. The repeated numbers then belong to no session.
     """
     epochs = [*stored]
     repeated = [epoch.number for epoch in epochs if _session_of([new], epoch)]
@@ -110,13 +114,15 @@ def _session_of(sessions: Iterable[SessionRange], epoch: EpochId) -> SessionRang
 
 
 def _new_session(store: DiskStore) -> str:
-    """Return a random session identifier, by which a later process recognizes the session as one of this journal."""
+    """Return a new random session identifier. Its prefix identifies the journal, so that a later process can recognize
+    the sessions of this replica.
+    """
     return peer_of(store.name) + os.urandom(8).hex()
 
 
 class Baselines:
-    """The baselines of one guest's volumes. Only the replica's thread may call the methods, except current()
-    and evidence().
+    """Tracks for one guest's volumes which sync point each equals, and in which regions it may differ, so that a resync
+    can skip the rest. Only the replica thread may call the methods, except current() and evidence().
     """
 
     def __init__(self, state_dir: Path, uuid: str) -> None:
@@ -132,7 +138,9 @@ class Baselines:
         self._dirty: dict[str, bytearray] = {}  # the bitmap in each change log that a resync has to maintain
 
     def begin(self, store: DiskStore, sizes: Mapping[str, int], paths: Mapping[str, Path], first: EpochId) -> None:
-        """Start a session, before anything of it is written. `first`: its first epoch. Raises DiskFailedError."""
+        """Store a new session whose first epoch is `first`, and load the baselines of volumes that are not a consistent
+        replica from their change logs. Call this before the session writes anything. Raises DiskFailedError.
+        """
         self.session, self._sizes, self._reported, self._dirty = _new_session(store), sizes, {}, {}
         with self._errors():
             old = self._load(store)
@@ -147,7 +155,7 @@ class Baselines:
                     self._dirty[disk] = bytearray(self._reported[number].dirty)
 
     def current(self, store: DiskStore) -> dict[int, Baseline]:
-        """Return the baselines for HELLO_ACK, by disk number."""
+        """Return the volumes' baselines for HELLO_ACK, by disk number. A disk without a known baseline is omitted."""
         if store.state is not DiskState.CONSISTENT:
             return self._reported
         stored, synced = self._stored, store.synced
@@ -161,8 +169,9 @@ class Baselines:
         return {n: Baseline((point,), stored.merged(synced, *disk)) for n, disk in enumerate(self._sizes.items())}
 
     def will_resync(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
-        """Start change logs for a consistent, synced replica that a resync is about to overwrite. A resume point ends
-        with the guest's run, but these logs still limit the next resync after a restart. Raises DiskFailedError.
+        """Start change logs for a consistent, synced replica that a resync is about to overwrite. If the resync is
+        interrupted and the guest restarts, its resume point no longer applies, but these logs still limit the next
+        resync. Raises DiskFailedError.
         """
         self.start_change_logs(store, paths)
         with self._errors():
@@ -172,14 +181,18 @@ class Baselines:
         self.will_write(store.admitted)
 
     def will_write(self, spans: Iterable[tuple[str, int, int]]) -> None:
-        """Mark the regions of a resync's WriteSet.spans() as dirty, before they are written. Raises DiskFailedError."""
+        """Mark the regions that a resync is about to write as dirty in the change logs. `spans` has the disk, start and
+        end of each write, in bytes. Raises DiskFailedError.
+        """
         changed = {disk for disk, start, end in spans if disk in self._dirty and mark(self._dirty[disk], start, end)}
         with self._errors():
             for disk in changed:
                 self._log(disk).mark(bytes(self._dirty[disk]))
 
     def store_baseline(self, disk: str, volume: Path, baseline: Baseline) -> None:
-        """Replace the baseline of an inconsistent volume: see ChangeLog.rebase(). Raises DiskFailedError."""
+        """Store a new baseline in the change log of an inconsistent volume, as a learner does at each sync point. The
+        clean regions must be on stable storage. Drops the inherited bitmaps. Raises DiskFailedError.
+        """
         self.inheritance.clear()
         with self._errors():
             self._log(disk).rebase(volume, baseline)
@@ -188,21 +201,23 @@ class Baselines:
         self._dirty[disk] = bytearray(dirty)
 
     def will_roll_back(self, disks: Iterable[str]) -> None:
-        """Void the baselines, because the undo log also restores regions that store_baseline() has made clean. Raises
-        DiskFailedError.
+        """Remove the sync points from the change logs of these disks, before the undo log is applied. The rollback also
+        restores regions that store_baseline() has marked clean. Raises DiskFailedError.
         """
         with self._errors():
             for disk in disks:
                 self._log(disk).drop_points()
 
     def close_change_logs(self, paths: Mapping[str, Path]) -> None:
-        """Make any later write to these inconsistent volumes void their baselines."""
+        """Close the change logs of these inconsistent volumes, so that any later write invalidates their baselines."""
         for disk, path in paths.items():
             with suppress(OSError, ValueError):  # the evidence is then the same as after a crash
                 self._log(disk).close(path)
 
     def close_replica(self, disk: str, volume: Path, extents: Iterable[tuple[int, int]]) -> None:
-        """Store the stamp of a replica: see ChangeLog.close_replica(). An error is only logged."""
+        """Store the stamp of a replica's volume that is being closed, and samples of its `extents` (offset and length),
+        so that a later write by another program is detected. An error is only logged.
+        """
         try:
             self._log(disk).close_replica(volume, extents)
         except OSError as error:
@@ -215,14 +230,16 @@ class Baselines:
             )
 
     def will_replay(self, disks: Iterable[str]) -> None:
-        """Remove the change logs, whose stamps would show the replay as a modification. Raises DiskFailedError."""
+        """Remove the change logs of these disks before the journal is replayed. Their stamps would otherwise show the
+        replay as a modification by another program. Raises DiskFailedError.
+        """
         with self._errors():
             for disk in disks:
                 self._log(disk).remove()
 
     def store_inheritance(self, store: DiskStore) -> None:
-        """Store the inherited bitmaps of synced, consistent volumes that are about to be closed. An error is only
-        logged.
+        """Store the bitmaps of the owner's other peers in the sessions file, before synced, consistent volumes are
+        closed. An error is only logged.
         """
         bitmaps = {disk: self.inheritance.bitmaps(disk) for disk in self._sizes}
         try:
@@ -237,8 +254,9 @@ class Baselines:
             )
 
     def will_merge(self, store: DiskStore, checkpoint: int, layers: Iterable[WriteSet]) -> None:
-        """Record the regions of a disk overlay, before it is merged into synced volumes that belong to the epoch
-        `checkpoint` of the guest's memory. Needs no free space. Raises DiskFailedError.
+        """Store the regions of a disk overlay's `layers` as dirty, before they are merged into the synced volumes.
+        `checkpoint` is the epoch of the guest's memory to which the volumes belong. If the file cannot be written, it
+        is removed with its sync points, so this needs no free space. Raises DiskFailedError.
         """
         self.will_replay(store.sizes)
         with self._errors():
@@ -263,7 +281,9 @@ class Baselines:
             )
 
     def resynced(self) -> None:
-        """Remove the change logs, because the volumes have become a replica. Raises DiskFailedError."""
+        """Remove the change logs after a complete resync, because the journal now describes the volumes. Raises
+        DiskFailedError.
+        """
         with self._errors():
             for disk in self._dirty:
                 self._log(disk).remove()
@@ -303,15 +323,18 @@ class Baselines:
             return ()
 
     def dirty_regions(self, journal: StoredDiskState, disk: str, size: int, *, in_session: bool) -> dict[str, int]:
-        """Return by session in how many regions a consistent replica differs from its sync point. `in_session`: the
-        journal may have advanced to any later session. Raises NewerStateError and OSError.
+        """Return the number of regions in which a consistent replica's `disk` differs from its sync point, by the
+        identifier of that point's session. `in_session`: the journal may have advanced since it was read, so list every
+        stored session. Raises NewerStateError and OSError.
         """
         stored = self._load(journal)
         sessions = stored.sessions if in_session else filter(None, [_session_of(stored.sessions, journal.epoch)])
         return dict.fromkeys((each.identifier for each in sessions), stored.merged(journal.epoch, disk, size).count(1))
 
     def evidence(self, journal: StoredDiskState | None, disk: str, volume: Path) -> VolumeEvidence:
-        """Return the evidence for inspect() of a replica whose journal is in this state; None: it is unreadable."""
+        """Return whether a replica's volume is intact, with its samples and its sync point, for the overwrite check.
+        `journal` is the state of the replica's journal, or None if that is unreadable.
+        """
         if journal is not None and journal.mismatch:
             return MODIFIED
         if journal is not None and journal.state is DiskState.INCONSISTENT and journal.undo is UndoState.NONE:
@@ -339,7 +362,9 @@ class Baselines:
         return ChangeLog(self._state_dir, self._uuid, disk)
 
     def _load(self, store: DiskStore | StoredDiskState) -> _SessionsFile:
-        """Return the sessions of a store's journal. Raises NewerStateError and OSError."""
+        """Read the sessions file. Return an empty one if it is missing, is damaged, or belongs to another journal.
+        Raises NewerStateError and OSError.
+        """
         with suppress(FileNotFoundError, codec.CodecError):
             stored = state_file.loads(_SessionsFile, self._path.read_bytes(), self._path)
             if stored.store == store.name:
@@ -347,7 +372,7 @@ class Baselines:
         return _SessionsFile(store.name, [])
 
     def _store(self, content: _SessionsFile) -> None:
-        """Replace the file durably. Raises OSError."""
+        """Replace the sessions file durably with `content`. Raises OSError."""
         atomic.put(self._path.parent, self._path.name, state_file.dumps(content))
         self._stored = content
 

@@ -28,7 +28,7 @@ _OVERHEAD: Final = _HEAD.size + DIGEST_SIZE  # bytes of a batch without writes, 
 
 
 class SpoolRange(NamedTuple):
-    """Consecutive records of the spool file (spool.py)."""
+    """The location of consecutive records in the spool file (spool.py)."""
 
     salt: int  # the number of a record, minus its offset
     start: int  # bytes
@@ -58,7 +58,7 @@ class Batch:
 
     @property
     def length(self) -> int:
-        """The bytes that render() yields."""
+        """The batch's size on disk in bytes, including its header, padding and digest."""
         return batch_bytes(self.writes.count, self.writes.size)
 
     def render(self, disks: Iterable[str]) -> Iterator[bytes]:
@@ -75,7 +75,7 @@ class Batch:
 
     @classmethod
     def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
-        """The inverse of render(). Returns None if the batch is torn."""
+        """Decode a batch that render() has produced for the same `disks`. Return None if it is torn."""
         _, number, term, epoch, time, *spooled, count, _, seed, link = _HEAD.unpack_from(content)
         if not is_intact(content, seed):
             return None
@@ -102,15 +102,15 @@ def batch_capacity(area: int) -> int:
 
 
 def length_of(block: bytes, limit: int, link: bytes = NO_LINK) -> int:
-    """Return the size of the batch that starts with `block`; 0: none has this link and at most `limit` bytes."""
+    """Return the size in bytes of the batch whose first block is `block`. Return 0 unless that block is the start of a
+    batch with this `link` and at most `limit` bytes.
+    """
     magic, *_, length, _, found = _HEAD.unpack_from(block)
     return length if (magic, found) == (_MAGIC, link) and BLOCK <= length <= limit and length % BLOCK == 0 else 0
 
 
 def is_intact(batch: bytes, seed: bytes) -> bool:
-    """Return whether a batch ends with the digest of the digests of its chunks. This detects corruption, and is no
-    protection against tampering.
-    """
+    """Return whether a batch's content matches the digest at its end. This detects corruption, but not tampering."""
     key, body = DigestKey(seed), memoryview(batch)[:-DIGEST_SIZE]
     digests = [key.digest(body[at : at + RUN]) for at in range(0, len(body), RUN)]
     return batch[-DIGEST_SIZE:] == key.digest(b"".join(digests))

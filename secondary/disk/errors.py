@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 class JournalFullError(StateError):
-    """Too many writes wait for the volumes. Retry once a sync() has made progress."""
+    """A part cannot be admitted, because too many writes wait for the volumes. Retry once a sync has made progress."""
 
 
 class TooLargeError(StateError):
-    """The writes of this epoch alone exceed the journal. Unless they are spooled, they need a direct resync."""
+    """One epoch's disk writes exceed the journal. They have to go to the spool file, or into a direct resync."""
 
 
 class DiskError(StateError):

@@ -165,8 +165,8 @@ class DirectFile:
                         done += os.pwritev(self._fd, [piece[done:]], offset + at + done)
 
     def _aligned(self, data: memoryview) -> memoryview:
-        """Return a page-aligned view of up to STEP bytes, if necessary of a copy. The caller releases it, as read()
-        does.
+        """Return a page-aligned view of `data`, which has up to STEP bytes, and is copied if it is not aligned. The
+        caller has to release the view.
         """
         if address_of(data) % PAGE_SIZE == 0:
             return data[:]
@@ -216,7 +216,7 @@ class DirectFile:
             self._synced = self._synced or os.fstat(self._fd)
 
     def grow(self, size: int) -> None:
-        """Extend a raw file to `size` bytes, and sync it. A thick one stays thick if its file system has the space."""
+        """Extend a raw file to `size` bytes, and sync it. A preallocated file stays so, if there is enough space."""
         with self._calls.timing(self.name):
             if not self._is_sparse and has_log_space(self._fd, size - self.size):
                 os.posix_fallocate(self._fd, self.size, size - self.size)
@@ -227,17 +227,19 @@ class DirectFile:
         self.size = size
 
     def identify(self) -> open_volume.OpenVolume:
-        """Identify the open volume. Raises OSError."""
+        """Return the identity of the open file or device, whatever its path names now. Raises OSError."""
         with self._calls.timing(self.name):
             return open_volume.of_descriptor(self._fd, self._path)
 
     def data_regions(self, first: int, count: int) -> bytes:
-        """See sparse.data_regions(). Any thread may call this."""
+        """Return one byte for each of `count` regions from `first`: 0 if the region is a hole, and 1 if it may have
+        data. Any thread may call this.
+        """
         with self._probing, self._calls.timing(self.name):
             return sparse.data_regions(Path(f"/proc/self/fd/{self._fd}"), first, count)
 
     def probe(self) -> Problem | None:
-        """See StorageProbe.test(). Any thread may call this."""
+        """Test the storage without changing any data, and return its problem, if any. Any thread may call this."""
         with self._probing, self._calls.timing(self.name):
             if self._fd < 0:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
@@ -299,7 +301,7 @@ class DirectFile:
 
 
 def has_log_space(file: int | Path, length: int = STEP) -> bool:
-    """Return whether a log in the file system of `file` may grow by `length` bytes. Raises OSError."""
+    """Return whether the file system of `file` keeps RESERVE free if a log grows by `length` bytes. Raises OSError."""
     space = os.statvfs(file)
     return space.f_bavail * space.f_frsize - length >= RESERVE
 
@@ -399,8 +401,8 @@ def write_journal(path: Path, area: int, content: Iterable[tuple[int, bytes]]) -
 
 
 def open_exclusively(path: Path, what: str, calls: PendingCalls | None = None) -> DirectFile:
-    """Open a volume or journal. `what` names its purpose in the error message. `calls`: see DirectFile. Raises
-    StateError.
+    """Open a volume or a journal for exclusive use. `what` names its purpose in the error message. `calls` times its
+    I/O. Raises StateError.
     """
     calls = calls or PendingCalls()
     try:

@@ -25,7 +25,7 @@ class DiskFlusher:
     """Calls GuestDisks.sync() while there is data to write, one call at a time. Used by the server thread."""
 
     def __init__(self, disks: GuestDisks, jobs: JobQueue[DisksSynced]) -> None:
-        """`jobs`: of the disks thread."""
+        """Create the flusher of `disks`. `jobs` is the queue of the guest's disks thread."""
         self._disks = disks
         self._jobs = jobs
         self._running = False
@@ -34,7 +34,9 @@ class DiskFlusher:
         self._reported: Problem | None = None  # the last result of on_synced(); cleared by a successful sync
 
     def tick(self, now_ns: int, *, awaited: bool) -> None:
-        """`awaited`: a part waits for DisksSynced."""
+        """Start a background sync if one is needed and none is running. `awaited`: a part waits for DisksSynced, so
+        sync even if nothing seems pending. After an interrupted resync, poll the closed journal instead.
+        """
         if self._running:
             return
         if (self._disks.needs_sync or (awaited and self._disks.are_open)) and now_ns >= self._not_before_ns:
@@ -46,7 +48,7 @@ class DiskFlusher:
             self._jobs.put_when_done(DisksSynced(now_ns, ok=True))
 
     def on_synced(self, event: DisksSynced) -> Problem | None:
-        """Schedule the next sync. Return the error of this one, unless it is a repetition."""
+        """Record the end of a sync, and delay the next one after a failure. Return the error, unless it is a repeat."""
         self._running = False
         problem = self._disks.sync_problem
         if event.ok:

@@ -1,6 +1,8 @@
-"""Keeps the bitmaps of the owner's other peers up to date for a replica (primary/disk/inheritance.py). Pure.
+"""Keeps a replica's *inherited* bitmaps up to date (primary/disk/inheritance.py). Pure.
 
-They are only in memory while the volumes are open, so they cost no flush. Each session sends them again.
+The owner sends the dirty bitmaps that it keeps for its other peers. If this host becomes the owner, they limit its
+resyncs to those peers. While the volumes are open, the bitmaps are only in memory, so they cost no flush. Each session
+sends them again.
 """
 
 from __future__ import annotations
@@ -15,7 +17,9 @@ from checkpointd.devices.block.write_set import WriteSet
 
 
 class _Tracked:
-    """Bitmaps, and the regions that were written since their marker. Both are by disk."""
+    """One set of inherited bitmaps, and the regions written since the marker that the owner sends ahead of each set.
+    Both are by disk.
+    """
 
     def __init__(self, sizes: Mapping[str, int]) -> None:
         self.bitmaps: dict[str, tuple[PeerBitmap, ...]] = {}
@@ -30,7 +34,7 @@ class _Tracked:
 
 
 class Inheritance:
-    """The inherited bitmaps of one guest's open volumes."""
+    """The dirty bitmaps of the owner's other peers, kept up to date with the writes to one guest's open volumes."""
 
     def __init__(self) -> None:
         self._sizes: Mapping[str, int] = {}
@@ -44,7 +48,9 @@ class Inheritance:
         self.will_resync()
 
     def will_resync(self) -> None:
-        """Accept no further sync point before the next marker."""
+        """Drop the uncommitted bitmaps, and accept no later sync point until the owner sends a new set. A resync may
+        omit a region that the guest has changed and then restored.
+        """
         self._pending, self._later = None, {}
         if self._committed:
             self._committed.has_all_writes = False
@@ -61,7 +67,7 @@ class Inheritance:
             self._pending.mark(writes)
 
     def admit(self, payloads: Sequence[bytes]) -> None:
-        """Accept the verified BITMAPS payloads of a part, after its writes."""
+        """Keep a part's verified BITMAPS payloads for the next commit. Call this after will_write() for its writes."""
         if peer_bitmaps.MARKER in payloads:
             self._pending = _Tracked(self._sizes)
         received = [peer_bitmaps.unpack(each) for each in payloads if each != peer_bitmaps.MARKER]
@@ -81,12 +87,14 @@ class Inheritance:
                 tracked.bitmaps[disk] = tuple(each.extended_to(point) for each in tracked.bitmaps[disk])
 
     def replace(self, bitmaps: Mapping[str, Sequence[PeerBitmap]]) -> None:
-        """Replace the bitmaps, by disk, because the volumes are an exact copy of those that they describe."""
+        """Replace all bitmaps with the owner's `bitmaps`, by disk. The volumes must be an exact copy of the owner's."""
         self._committed, self._pending = _Tracked(self._sizes), None
         self._committed.bitmaps = {disk: peer_bitmaps.newest(bitmaps.get(disk, ())) for disk in self._sizes}
 
     def bitmaps(self, disk: str) -> tuple[PeerBitmap, ...]:
-        """Return the bitmaps that hold for a volume once it has all committed writes."""
+        """Return the peers' bitmaps for a disk, with the regions of all received writes marked as dirty. They are valid
+        once the volume has all committed writes.
+        """
         if tracked := self._committed:
             with suppress(ValueError):  # one that cannot be decompressed must not invalidate a change log
                 written = bytes(tracked.written[disk])

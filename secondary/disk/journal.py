@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 
 
 class Journal:
-    """Only one thread at a time may use it. The methods raise DiskFailedError, and may then be repeated."""
+    """Reads and appends the superblocks and batches of one guest's journal. Only one thread at a time may use it. The
+    methods raise DiskFailedError, and may then be repeated.
+    """
 
     def __init__(
         self,
@@ -69,8 +71,9 @@ class Journal:
         return found
 
     def append(self, batch: Batch, disks: Iterable[str], progressed: Callable[[], object]) -> Position | None:
-        """Give a batch the next `number`, write it durably, and return its position. None: there is no space until a
-        superblock ends the replay of all batches. `progressed` is called after each MiB or less.
+        """Give a batch the next `number`, write it durably, and return its position. Return None if the journal is
+        full, which lasts until a superblock records that all batches are applied. `progressed` is called after each MiB
+        or less.
         """
         assert self.superblock is not None, "batches follow a superblock"
         if self.superblock.replay.area == self.head.area and self.head.offset and not self._append_failed:
@@ -92,7 +95,9 @@ class Journal:
         return position
 
     def write_superblock(self, superblock: Superblock) -> None:
-        """Give a superblock the next `number`, and write it durably. After an error, it or the last one applies."""
+        """Give a superblock the next `number`, and write it durably. After an error, either this superblock or the
+        previous one is in effect.
+        """
         self.number += 1
         superblock, slot = replace(superblock, number=self.number), 1 - self._slot
         with errors_of(self.file):
@@ -101,7 +106,7 @@ class Journal:
         self.superblock, self._slot = superblock, slot
 
     def offset_of(self, position: Position) -> int:
-        """Return the offset in the file, in bytes."""
+        """Return the offset of `position` in the journal's file, in bytes."""
         return AREAS + position.area * self.area + position.offset
 
     @property

@@ -1,6 +1,6 @@
 """Writes the data that a learner receives to its volumes (docs/design/learner.md).
 
-To the journal, this is a direct resync that is not complete. The change logs show which regions are in sync.
+The journal records the transfer as an incomplete direct resync. The change logs show which regions are in sync.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ BATCH_FRAMES: Final = LEARNER_WINDOW  # written with one sync, during which the 
 
 
 class LearnerVolumes:
-    """The open volumes of one session. The methods block, and raise StateError or FrameError, which end the session."""
+    """Writes one learner session's frames and sync points to the guest's open volumes. The methods block. They raise
+    StateError or FrameError, which end the session.
+    """
 
     def __init__(self, disks: GuestDisks, sizes: Mapping[str, int], first_epoch: int) -> None:
         assert disks.store is not None, "the overwrite check has opened the volumes"
@@ -62,12 +64,14 @@ class LearnerVolumes:
             raise FrameError(kind.name, "is out of place in a learner's session")
 
     def write_batch(self) -> None:
-        """Write the received data, if there is enough of it."""
+        """Write the received data to the volumes and sync them, once BATCH_FRAMES frames have accumulated."""
         if self._frames >= BATCH_FRAMES:
             self._flush()
 
     def store_point(self, epoch: int) -> None:
-        """Sync all data, and store that the volumes equal this sync point outside the regions that RESYNC has named."""
+        """Sync all received data, and store the sync point `epoch` in the change logs. The volumes equal that point,
+        except in the regions that RESYNC frames have listed since the previous one.
+        """
         store, baselines, paths = self._store, self._disks.baselines, self._disks.paths
         if epoch != (self._epoch + 1 if self._epoch else self._first_epoch):
             raise FrameError("epoch", f"is {epoch}, which is not the next sync point")
@@ -79,8 +83,8 @@ class LearnerVolumes:
         self._flush()
         self.verify()
         failpoints.point("learner.synced")
-        # The dirty regions include all writes since the previous point, so that holds too. After a failover it may be
-        # the last one that the standby has inherited.
+        # The dirty regions include all writes since the previous point, so that point stays valid too. After a
+        # failover it may be the last one that the standby has inherited.
         point = SyncPoints(baselines.session, self._epoch or epoch, epoch)
         for (disk, size), dirty in zip(self._sizes.items(), self._dirty, strict=True):
             baselines.store_baseline(disk, paths[disk], Baseline((point,), dirty.window(0, region_count(size))))
@@ -104,7 +108,9 @@ class LearnerVolumes:
         self._disks.end()
 
     def close(self) -> None:
-        """Close the volumes, with evidence that shows a later write by another program. Unsynced data is dropped."""
+        """Close the volumes, and drop unsynced data. Their change logs are closed too, so that a later write by another
+        program is detected.
+        """
         if self._store.state is DiskState.INCONSISTENT and not self._disks.verify():
             self._disks.baselines.close_change_logs(self._disks.paths)
         self._disks.end()

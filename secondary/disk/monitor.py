@@ -20,7 +20,7 @@ FENCE_TIMEOUT: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class VolumesVerified:
-    """The result of a periodic check."""
+    """The result of a periodic check that the replica's volumes were not removed, replaced or modified."""
 
     started_ns: int
     problem: Problem | None
@@ -32,7 +32,7 @@ class VolumeMonitor:
     """
 
     def __init__(self, disks: GuestDisks, jobs: JobQueue[VolumesVerified]) -> None:
-        """`jobs`: of the disks thread."""
+        """Create the monitor of `disks`. `jobs` is the queue of the guest's disks thread."""
         self._disks = disks
         self._jobs = jobs
         self._due_ns: int | None = 0  # None: a periodic check is pending
@@ -53,14 +53,18 @@ class VolumeMonitor:
             self._jobs.submit(lambda: self._check(now_ns))
 
     def evidence(self) -> Evidence:
-        """Return what is known about the volumes and the journal of a guest with disks. See EvidenceSource."""
+        """Return the storage fitness of a guest with disks: the worst of its hung I/O, its errors, its apply lag and
+        the last probe. See EvidenceSource.
+        """
         disks = self._disks
         probed = self._probed if disks.are_open and disks.calls.is_recent else UNKNOWN
         behind = Evidence(Condition.UNKNOWN, problem) if (problem := disks.apply_lag.problem) else OK
         return Evidence.worst([io_stall.evidence(disks.calls.oldest()), Evidence.of(disks.problem), behind, probed])
 
     def responds(self) -> bool:
-        """See HeartbeatAck.storage_responds."""
+        """Return whether the storage responds: the volumes are open, their last probe has succeeded, and no I/O to them
+        or to the journal is stalled.
+        """
         return self._disks.are_open and self._probed.ok and not io_stall.is_waiting(self._disks.calls.oldest())
 
     def _check(self, started_ns: int) -> VolumesVerified:

@@ -35,7 +35,9 @@ class OverlayLog:
     """The overlay log of one journal. Only one thread at a time may call the methods. Any may read the attributes."""
 
     def __init__(self, file: LogFile | None, store: str, version: int) -> None:
-        """`file`: None keeps no log. `store`: DiskStore.name. `version`: the current one of the volumes."""
+        """Start an empty log in `file`; with None, nothing is logged. `store` is the journal's name (DiskStore.name),
+        and `version` the current version of the volumes.
+        """
         self.file = file
         self._store = store
         self.begin(version)
@@ -49,7 +51,9 @@ class OverlayLog:
         self._origin = self._last = hashlib.sha256(f"{self._store} {version}".encode()).digest()
 
     def detect_records(self) -> None:
-        """Set `in_use` once the journal is recovered, and free the file's space if it has only obsolete records."""
+        """Set `in_use` if the file has records of the current version, and otherwise free its space. Call this once the
+        journal is recovered.
+        """
         if (file := self.file) is None or file.size < BLOCK:
             return
         self.in_use = True
@@ -60,7 +64,8 @@ class OverlayLog:
 
     def append(self, writes: WriteSet, disks: Iterable[str], when: float) -> None:
         """Durably add a record, or set `error`. After an error nothing is added, because the log must have no gap.
-        `disks` names all disks of the guest. `when`: when the VM had completed no other writes, in s since 1970.
+        `disks` names all disks of the guest. `when` is the time at which the VM's disks had this state, in s since
+        1970.
         """
         if self.file is None or self.error or not writes.count:
             return
@@ -80,8 +85,8 @@ class OverlayLog:
             self.length, self._last = self.length + length, digest
 
     def read(self, sizes: Mapping[str, int]) -> tuple[WriteSet, float]:
-        """Return the logged writes that are within these sizes of all disks, and the time of the last record; 0: there
-        is none. Raises OSError.
+        """Return all logged writes, merged and cut to the disks' `sizes`, and the time of the last record (0 if there
+        is none). Raises OSError.
         """
         writes, when = WriteSet(), 0.0
         for record in self._records():

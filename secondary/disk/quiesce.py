@@ -1,7 +1,7 @@
 """Holds a replica's volumes between two batches, so that a snapshot of them is crash-consistent (`disk quiesce`).
 
 A quiesce only postpones the background sync. Epochs are still acknowledged, and anything else that must write, such as
-a failover, does so without waiting. unquiesce() then reports that the snapshot is invalid.
+a failover, does so without waiting. In that case unquiesce() reports that the snapshot is invalid.
 """
 
 from __future__ import annotations
@@ -41,21 +41,21 @@ class Quiesced:
 
 
 def _not_quiesced(problem: Problem) -> StateError:
-    """Return the error for the client."""
+    """Return the error with which `disk quiesce` fails because of `problem`."""
     return StateError(f"The volumes cannot be quiesced. {problem} See `checkpointd status`, and retry.")
 
 
 def timed_out() -> StateError:
-    """Return the error for a client that has waited for START_TIMEOUT."""
+    """Return the error with which `disk quiesce` fails if the volumes are not synced within START_TIMEOUT."""
     text = f"The current batch was not written within {START_TIMEOUT:g} s."
     return _not_quiesced(Problem("quiesce-timeout", text, "Check the load on this host's storage."))
 
 
 class VolumeQuiescer:
-    """Quiesces one guest's volumes. Runs on the server thread."""
+    """Keeps one guest's volumes at one epoch for a snapshot, by postponing their sync. Runs on the server thread."""
 
     def __init__(self, disks: GuestDisks, jobs: JobQueue[Quiesced], clock: Clock) -> None:
-        """`jobs`: of the disks thread."""
+        """Create the quiescer of `disks`. `jobs` is the queue of the guest's disks thread."""
         self._disks = disks
         self._jobs = jobs
         self._clock = clock
@@ -79,8 +79,9 @@ class VolumeQuiescer:
     def quiesce(self, timeout_ns: int) -> Future[dict[str, Any]]:
         """Write all committed epochs to the volumes, and postpone further ones for `timeout_ns` at most.
 
-        The reply is `token` for renew() and unquiesce(), and the `epoch` and `time` (s since 1970) of the data; or
-        StateError if the volumes are not consistent. Raises StateError if they are already quiesced, and UsageError.
+        The future's result has the `token` for renew() and unquiesce(), and the `epoch` and `time` (s since 1970) of
+        the data. The future fails with StateError if the volumes are not consistent. Raises StateError if they are
+        already quiesced, and UsageError.
         """
         if not 0 < timeout_ns <= MAX_TIMEOUT_NS:
             raise UsageError(f"--timeout must be between 0s and {MAX_TIMEOUT_NS // 10**9}s.")
@@ -92,7 +93,7 @@ class VolumeQuiescer:
         return quiesce.reply
 
     def on_quiesced(self, event: Quiesced) -> None:
-        """Reply to the client, unless it has timed out."""
+        """Complete the future of quiesce() with the result of its sync, unless the client has timed out."""
         quiesce = event.quiesce
         if not quiesce.reply.set_running_or_notify_cancel():
             return

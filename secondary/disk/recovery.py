@@ -39,8 +39,8 @@ def recover(state_dir: Path, record: Ownership) -> Iterator[Recovered]:
     back before the caller has recorded their new owner. The call can be repeated after an error or a crash, as long as
     no guest has written to the volumes.
 
-    Raises VolumeError if inspect() refuses a volume. Raises StateError if a file cannot be opened, read or written, if
-    the volumes never held a consistent copy, or if they do not belong to the journal.
+    Raises VolumeError if a volume is missing, or another program has modified it. Raises StateError if a file cannot be
+    opened, read or written, if the volumes never held a consistent copy, or if they do not belong to the journal.
     """
     path, baselines = journal_of(state_dir, record.uuid), Baselines(state_dir, record.uuid)
     paths = {disk: Path(volume) for disk, volume in record.replicas.items()}

@@ -17,7 +17,7 @@ from checkpointd.wire.resync_state import ResumePoint
 
 
 class ResyncTracker:
-    """The regions of one guest's disks in one session.
+    """Tracks which regions of one guest's disks are still missing on this host during a session's resync.
 
     A region is missing if this host does not know its content, or if the primary has listed it in RESYNC. It stays
     missing until each sector was received, or the primary lists it with the digest or as the hole that this host has
@@ -25,7 +25,9 @@ class ResyncTracker:
     """
 
     def __init__(self, disks: Mapping[str, int], known: int = 0) -> None:
-        """`disks`: the size of each, in bytes. `known`: see ResumePoint.known."""
+        """Start with all regions missing. `disks` has the size of each disk, in bytes. `known` is the number of leading
+        regions, counted across all disks, that an interrupted resync has covered (ResumePoint.known).
+        """
         self._names = [*disks]
         self._sizes = [*disks.values()]
         self._digests = OrderedDict[tuple[int, int], bytes]()  # by disk and region; the last DIGESTS_KEPT
@@ -42,7 +44,9 @@ class ResyncTracker:
         return self._missing.nbytes
 
     def announced(self, sets: Sequence[RegionSet], baselines: Mapping[int, Baseline]) -> None:
-        """Record the regions of a RESYNC. `baselines`: this host's own, by disk number."""
+        """Mark the regions of a RESYNC frame as missing. The first call also limits the other missing regions to those
+        that are dirty in `baselines`, this host's own by disk number, and were not resynced earlier.
+        """
         if not self._announced:
             missing = OutOfSync(self._sizes)
             missing.add(self._unknown(baselines, self._known))
@@ -69,7 +73,9 @@ class ResyncTracker:
         self._point = point
 
     def span(self, disk: int, region: int, count: int = 1) -> tuple[str, int, int] | None:
-        """Return up to `count` regions as disk, offset and length in bytes. None: the first does not exist."""
+        """Return the disk's name, the offset and the length in bytes of up to `count` regions from `region`. Return
+        None if that region does not exist.
+        """
         if not (0 <= disk < len(self._names) and 0 <= region < region_count(self._sizes[disk])):
             return None
         at = region * REGION_BYTES
@@ -83,7 +89,9 @@ class ResyncTracker:
             self._digests.popitem(last=False)
 
     def report_holes(self, data: RegionSet, pending: Iterable[tuple[int, int]]) -> bytes:
-        """Record and return the bitmap of the regions that have neither `data` nor a write in DiskStore.pending()."""
+        """Record and return the regions of the range of `data` that are holes, as one byte for each. A hole has neither
+        data on the volume nor a `pending` write (start and end, in bytes).
+        """
         used, offset = bytearray(data.bitmap), data.first * REGION_BYTES
         for start, end in pending:
             mark(used, start - offset, end - offset)
@@ -92,7 +100,7 @@ class ResyncTracker:
         return holes
 
     def written(self, spans: Iterable[tuple[str, int, int]]) -> None:
-        """Record the WriteSet.spans() of admitted writes."""
+        """Count admitted writes as received. `spans` has the disk, start and end of each, in bytes."""
         for disk, start, end in spans:
             self._missing.written(self._names.index(disk), start, end - start)
 

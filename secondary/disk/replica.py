@@ -94,9 +94,10 @@ class GuestDisks:
         progressed: Callable[[], object] = lambda: None,
         apply_lag: ApplyLag | None = None,
     ) -> None:
-        """`area`: the minimum bytes of writes that the journal holds. `budget`: for writes that wait in memory. `find`
-        returns the volumes of the guest's disks on this host, or raises HypervisorError. `undo_limit`: the maximum size
-        of the undo log, in bytes. `progressed` is called on the writing thread after each write, unless a sync fails.
+        """Create the guest's disks, without opening them. `area`: the minimum bytes of writes that the journal holds.
+        `budget`: for writes that wait in memory. `find` returns the volumes of the guest's disks on this host, or
+        raises HypervisorError. `undo_limit`: the maximum size of the undo log, in bytes. `progressed` is called on the
+        writing thread after each write, unless a sync fails.
         """
         self.sync_problem: Problem | None = None  # the error of the last sync()
         # Read errors by disk and offset, until the region is readable again. The guest would get the same error.
@@ -160,7 +161,7 @@ class GuestDisks:
 
     @property
     def needs_sync(self) -> bool:
-        """Whether sync() may have anything to do. See DiskStore.is_synced."""
+        """Whether sync() may have anything to do: write data, retry after an error, or release memory."""
         store = self._store
         return store is not None and bool(self._memory.size or self.sync_problem or not store.is_synced)
 
@@ -178,8 +179,9 @@ class GuestDisks:
         )
 
     def retain(self, overlay: DiskOverlay) -> bool:
-        """Keep the overlay of a secondary VM from before an output ack until the next commit, even if that VM ends. Its
-        base must be the committed epoch. Returns whether log_overlay() has anything to write. Never blocks.
+        """Keep a secondary VM's overlay until the next commit, even if that VM ends, because an output ack is about to
+        depend on it. The VM's base must be the committed epoch. Return whether log_overlay() has to be called before
+        that ack. Never blocks.
         """
         self.retained_overlay, store = overlay, self._store
         return overlay.has_unlogged or store is None or not store.is_durable or bool(store.overlay_log.error)
@@ -191,7 +193,7 @@ class GuestDisks:
 
     @property
     def overlay_log_error(self) -> str:
-        """Why the writes of the retained overlay do not reach stable storage; empty: they do."""
+        """Why the writes of the retained overlay cannot be logged on stable storage; empty if there is no error."""
         store = self._store
         return store.overlay_log.error if store and self.retained_overlay else ""
 
@@ -202,7 +204,9 @@ class GuestDisks:
         return self._store is None and stored is not None and stored.state is DiskState.INCONSISTENT
 
     def poll_superblock(self) -> None:
-        """Update status() once a forced failover, which runs in another process, has ended the interrupted resync."""
+        """Read the closed journal's superblock, and update status() if the interrupted resync has ended. A forced
+        failover ends it from another process.
+        """
         stored = self._stored
         with suppress(OSError, StateError):  # the next session reports it
             superblock = read_superblock(self._journal)
@@ -263,7 +267,7 @@ class GuestDisks:
         return problem
 
     def probe(self) -> Problem | None:
-        """Return the first problem that DirectFile.probe() finds with a volume. Raises OSError."""
+        """Test the storage of each volume without changing data, and return the first problem. Raises OSError."""
         return next(filter(None, (volume.probe() for volume in self._volumes.values())), None)
 
     @property
@@ -287,7 +291,9 @@ class GuestDisks:
         return [(volume, volume.writes) for volume in self._volumes.values()]
 
     def digests(self, key: Digester, disk: int, first: int, count: int) -> tuple[int, bytes]:
-        """Read consecutive regions of a disk, and return `epoch` and `digests` for a RegionsReply. Blocks on I/O."""
+        """Read `count` regions of a disk from `first`, for a RegionsReply. Return the epoch that the volumes had before
+        the reads (0: none), and the concatenated digests. Blocks on I/O.
+        """
         regions = self._regions
         epoch = synced.number if (synced := self.synced) else 0  # first, because later reads may see later epochs
         found = []
@@ -300,7 +306,9 @@ class GuestDisks:
         return epoch, b"".join(found)
 
     def holes(self, disk: int, first: int) -> bytes:
-        """Return `holes` for a HolesReply. Blocks on I/O."""
+        """Return the packed bitmap of a disk's holes, for up to WINDOW regions from `first`, for a HolesReply. It is
+        empty if the holes cannot be determined. Blocks on I/O.
+        """
         regions, store, volumes = self._regions, self._store, self._volumes
         span = regions.span(disk, first, WINDOW)
         if store is None or span is None or span[0] not in volumes:
@@ -327,13 +335,15 @@ class GuestDisks:
 
     @property
     def journal(self) -> StoredDiskState | None:
-        """The state of the open journal. None: it is closed, or after an I/O error only its file shows the state."""
+        """The state of the volumes according to the open journal. None if the journal is closed, or if an I/O error has
+        made its state in memory unreliable. The caller then has to read the file.
+        """
         store = self._store
         return store.stored if store and (store.mismatch or store.state is not DiskState.UNKNOWN) else None
 
     @property
     def store(self) -> DiskStore | None:
-        """For a snapshot or a learner. None: nothing is open."""
+        """The open DiskStore, for a drill's snapshot or a learner. None: the volumes are closed."""
         return self._store
 
     @property
@@ -404,7 +414,7 @@ class GuestDisks:
     # ------------------------------------------------------------ a session
 
     def load_stored_state(self, name: str, volumes: Mapping[str, str]) -> None:
-        """Read for status() the state in which an earlier process has left the volumes of the guest `name`."""
+        """Read the state in which an earlier process has left the volumes of the guest `name`, so status() shows it."""
         found = scan_journal(self._journal, volumes)
         if found is not None:
             self._stored = found
@@ -433,12 +443,13 @@ class GuestDisks:
         confirm: _Confirm = lambda volumes: None,
         approve: Callable[[bool], object] = lambda mismatch: None,
     ) -> None:
-        """Open the volumes for a session, unless they are open. `untouched`: only the secondary has written to them
-        since the last session. `booted`: see DiskStore. Raises VolumeError unless `proof` covers the volumes, and
-        StateError or HypervisorError otherwise.
+        """Open the volumes for a session, unless they are open. Raises VolumeError unless `proof` covers the volumes,
+        and StateError or HypervisorError for other failures.
 
-        Two functions may raise to refuse the session. `confirm` gets the open volumes before the journal is replayed or
-        reset. `approve` is called after that and before any data is overwritten, with whether a volume has a mismatch.
+        `untouched`: only the secondary has written to the volumes since the last session. `booted`: the guest last ran
+        from them. `confirm` and `approve` may raise to refuse the session. `confirm` gets the open volumes before the
+        journal is replayed or reset. `approve` is called after that and before any data is overwritten. Its argument is
+        true if a volume does not match the journal.
         """
         self._accepting = False
         if self._error:
@@ -491,8 +502,9 @@ class GuestDisks:
         return (self._sizing, self._store.lock) if self._store else ()
 
     def reserve_in_memory(self, frames: Sequence[BytesLike]) -> bool:
-        """Reserve memory for the writes of a final part without a resync. Return False unless admit() and commit() are
-        then short, and access no file. The caller holds `locks` until admit() has returned.
+        """Reserve memory for the disk writes of a final part without a resync, so that it can run inline. Return True
+        only if admit() and commit() will then be short, and access no file. The caller holds `locks` until admit() has
+        returned.
         """
         if (store := self._store) is None:
             return True
@@ -578,13 +590,16 @@ class GuestDisks:
             self._large_resync = False
 
     def write_ahead(self) -> bool:
-        """See DiskStore.write_ahead(). False also if the volumes are closed."""
+        """Write the committed epochs to the journal, and sync it. Return False if the journal is full until the next
+        sync(), or the volumes are closed or no longer a replica. Raises DiskFailedError.
+        """
         with self.write_aheads.timing(str(self._journal)):
             return self._store is not None and self._store.write_ahead()
 
     def log_overlay(self) -> bool:
-        """Make the state of the disks durable that the secondary VM had at the last retain(), or a later epoch. Returns
-        whether that has succeeded. `overlay_log_error` or the next sync() reports an error.
+        """Make the secondary VM's disk writes up to the last retain() durable, and return whether that has succeeded.
+        If a later epoch was committed since, make that durable instead. `overlay_log_error` or the next sync() reports
+        an error.
         """
         store, overlay = self._store, self.retained_overlay
         try:
@@ -617,7 +632,9 @@ class GuestDisks:
         self._resize_reservation(store)
 
     def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
-        """Queue a part for the volumes without the journal. The final part makes them consistent."""
+        """Queue a part's writes for a direct resync, which bypasses the journal, and start that resync if necessary.
+        The final part completes it, and so makes the volumes consistent.
+        """
         reserved = self._resize_reservation(store, sum(map(len, frames)))
         if store.unsynced and not reserved:
             raise JournalFullError(_NO_MEMORY)
@@ -656,8 +673,8 @@ class GuestDisks:
             )
 
     def _writes(self, frames: Sequence[BytesLike]) -> WriteSet:
-        """Return a copy of the writes of a part's verified frames, so that these can be freed. Raises DiskError if one
-        belongs to an epoch that is already committed.
+        """Return a copy of the writes in a part's verified frames, so that the frames can be freed. Raises DiskError if
+        a write belongs to an epoch that is already committed.
         """
         writes, numbers = WriteSet(), {disk: number for number, disk in enumerate(self._disks)}
         for frame in frames:
@@ -675,8 +692,9 @@ class GuestDisks:
     # ------------------------------------------------------------ memory
 
     def _reserve(self, store: DiskStore, more: int) -> None:
-        """Reserve memory for received writes. Raises JournalFullError if a sync() will free some, and otherwise
-        TooLargeError. They never wait for other guests, whose volumes may have failed.
+        """Reserve memory for `more` bytes of received writes. If there is not enough, raise JournalFullError if a
+        sync() will free some, and otherwise TooLargeError. Writes never wait for the memory of other guests, whose
+        volumes may have failed.
         """
         if self._resize_reservation(store, more):
             return
@@ -752,8 +770,9 @@ class GuestDisks:
         return self._store.sync() if self._store else self._handed_over_epoch
 
     def start_change_logs(self) -> None:
-        """Give the synced volumes the evidence that the start gate needs. The record makes this host the owner before
-        hand_over(), and after a crash in between the guest must still boot.
+        """Start the change logs of the synced volumes, without which the start gate refuses a boot. A failover calls
+        this before its claim: the record makes this host the owner before hand_over(), and after a crash in between the
+        guest must still boot.
         """
         if self._store is not None:
             self.baselines.start_change_logs(self._store, self._paths)
@@ -776,7 +795,8 @@ class GuestDisks:
         `ended`: the guest has shut down, and all of its writes after the last epoch were received. They are then
         committed too, unless a resync is incomplete. After an error the volumes stay open, and the next call retries.
 
-        Returns whether the volumes have the guest's final state. One that was saved or migrated may still be writing.
+        Returns whether the volumes have the guest's final state. They do not if the guest was saved or migrated,
+        because it may continue to write elsewhere.
         """
         store = self._store
         if store is None:
@@ -835,8 +855,8 @@ class GuestDisks:
     # ------------------------------------------------------------ files
 
     def _resize(self, store: DiskStore, sizes: Mapping[str, int]) -> None:
-        """Give the disks the sizes of a new session, and grow raw files that are too small. This comes after the store
-        has checked the volumes, because growing would hide that a file was truncated. Raises StateError.
+        """Set the disks' sizes for a new session, and grow raw files that are too small. Call this after the store has
+        checked the volumes, because growing would hide that a file was truncated. Raises StateError.
         """
         for disk, volume in self._volumes.items():
             if volume.size < sizes[disk]:

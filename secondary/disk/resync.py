@@ -1,4 +1,4 @@
-"""A direct resync, which bypasses the journal because it may be of any size.
+"""Writes a *direct resync* to the volumes. It bypasses the journal, because it may be of any size.
 
 The superblock has the state `inconsistent` from its start until it is complete. The data that has arrived is written in
 these steps:
@@ -33,8 +33,8 @@ RESYNC_BUFFER: Final = 32 << 20
 
 
 class Resync:
-    """A resync in progress. One thread may call queue() while another writes. The methods that write raise
-    DiskFailedError, after which data may be missing from the volumes.
+    """Writes the data of one direct resync to the volumes, under the undo log. One thread may call queue() while
+    another writes. The methods that write raise DiskFailedError, after which data may be missing from the volumes.
     """
 
     def __init__(
@@ -45,7 +45,9 @@ class Resync:
         lock: threading.RLock,
         write_superblock: Callable[[], object],
     ) -> None:
-        """`write_superblock` durably stores one that has passed through describe()."""
+        """Create a resync with an empty queue. `undo` is the state of its undo `log`. `write_superblock` has to build a
+        superblock, pass it through describe(), and store it durably.
+        """
         self.undo = undo  # whether the resync can be rolled back
         self.undo_lost = ""  # why this object has abandoned the undo log
         self._volumes, self._log, self._write_superblock = volumes, log, write_superblock
@@ -59,28 +61,29 @@ class Resync:
         self._resume_stored: ResumePoint | None = None  # in the last superblock
 
     def describe(self, superblock: Superblock) -> Superblock:
-        """Return a superblock with the state of the undo log, and the resume point."""
+        """Return `superblock` with the state of this resync added: that of its undo log, and its resume point."""
         if self.undo is UndoState.ACTIVE:
             superblock = replace(superblock, undo_end=self._log.end)
         return replace(superblock, undo=self.undo, resume=self._resume_stored.pack() if self._resume_stored else b"")
 
     def begin(self, point: ResumePoint | None) -> None:
-        """Store that the resync continues from `point`."""
+        """Sync the volumes, and store a superblock with the resume `point` from which the resync continues."""
         with self._lock:
             self.resume = self._resume_before = point
         self._volumes.sync()  # samples and digests must not be of data that a power failure can still lose
         self._store_state(point, WriteSet())
 
     def recover(self, superblock: Superblock) -> None:
-        """Continue the resync of an earlier process."""
+        """Continue an earlier process's resync, from the undo log's end and the resume point in `superblock`."""
         self._log.end = superblock.undo_end
         with self._using_undo_log():
             self._log.check_length()
         self.begin(ResumePoint.unpack(superblock.resume))
 
     def queue(self, new: WriteSet, point: ResumePoint | None, limit: int) -> None:
-        """Add writes for flush(), which is faster for scattered ones if it has many. `point` holds once all earlier
-        writes are on the volumes. Raises JournalFullError if more than `limit` bytes would wait: flush first.
+        """Queue writes for flush(), which is faster for scattered writes if it has many. `point` is the resume point
+        that is valid once all earlier writes are on the volumes. Raises JournalFullError if more than `limit` bytes
+        would wait, or another session's writes are queued: flush first.
         """
         if not new.count and point is None:
             return  # the previous point still holds
@@ -117,7 +120,9 @@ class Resync:
             self.writing_bytes = 0
 
     def write(self, writes: WriteSet, point: ResumePoint | None) -> None:
-        """Perform steps 1 to 3. `point` holds whichever of the writes complete."""
+        """Save the old content in the undo log, store a superblock, and then write and sync the volumes. The superblock
+        has the resume `point`, which must be valid whichever of the writes complete.
+        """
         if self.undo is UndoState.ACTIVE:
             with self._using_undo_log():
                 self._log.save(writes)
@@ -125,7 +130,9 @@ class Resync:
         self._overwrite(writes, point)
 
     def roll_back(self) -> bool:
-        """Drop the queued data, and apply the undo log. Returns False if that has overflowed or is damaged."""
+        """Drop the queued data, and restore the volumes from the undo log. Return False if the log has overflowed or is
+        damaged.
+        """
         with self._lock:
             self.queued, self._queued_bytes, self.resume, self._resume_stored = WriteSet(), 0, None, None
         if self.undo is UndoState.ACTIVE:
@@ -150,7 +157,7 @@ class Resync:
         failpoints.point("disk.copy-written")
 
     def _store_state(self, point: ResumePoint | None, writes: WriteSet) -> None:
-        """Store the state of the resync, in a form that remains valid while `writes` are applied."""
+        """Store a superblock with the resume `point`, and with samples that stay valid while `writes` are applied."""
         self._volumes.samples = self._volumes.samples.during(writes, self._volumes.files)
         self._resume_stored = point
         self._write_superblock()

@@ -56,8 +56,9 @@ PACKED: Final = SAMPLES_MAX * _SAMPLE.size  # bytes that the samples of a guest 
 
 
 class AppliedRanges:
-    """The ranges that the last syncs have written to each disk. A guest rewrites some blocks in every epoch, so the
-    samples that after() has chosen may all be lost with the next one. Others are then read from these ranges.
+    """The byte ranges that the last syncs have written to each disk, from which new samples can be read. A guest
+    rewrites some blocks in every epoch, so one sync may overwrite all recent samples that VolumeSamples.after() has
+    chosen.
     """
 
     def __init__(self) -> None:
@@ -68,8 +69,8 @@ class AppliedRanges:
             self._syncs.setdefault(disk, deque(maxlen=APPLIED_MAX)).append(bounds)
 
     def outside(self, writes: WriteSet) -> dict[str, list[tuple[int, int]]]:
-        """Return by disk up to APPLIED_MAX ranges that `writes` do not touch, the last written first. A sync that they
-        overwrite entirely is dropped.
+        """Return, by disk, up to APPLIED_MAX recently written ranges that `writes` do not touch, newest first. The
+        newest syncs are dropped if `writes` overwrite them entirely.
         """
         later, found = writes.bounds(), {}
         for disk, syncs in self._syncs.items():
@@ -81,7 +82,9 @@ class AppliedRanges:
 
 
 def _gaps(bounds: Sequence[int], covered: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield the first part of each range that lies outside the `covered` ones, if it has one. The last is first."""
+    """Yield, for each range in `bounds`, its first piece outside the `covered` ranges, cut to SAMPLE_MAX bytes. Both
+    lists have alternating starts and ends. The highest range comes first, and one that is fully covered is skipped.
+    """
     for index in reversed(range(0, len(bounds), 2)):
         start, end = bounds[index : index + 2]
         while (after := bisect_right(covered, start)) % 2 and start < end:
@@ -91,10 +94,12 @@ def _gaps(bounds: Sequence[int], covered: Sequence[int]) -> Iterator[tuple[int, 
 
 
 class VolumeSamples:
-    """The samples of all disks of a guest, newest first. A disk without any has only zeros in its head. Immutable."""
+    """The samples of all disks of a guest, newest first. Immutable. If a disk has no sample, its *head*, the first
+    HEAD_BYTES, is expected to contain only zeros.
+    """
 
     def __init__(self, disks: Mapping[str, Sequence[ExtentSample]]) -> None:
-        """`disks` has all disks of the guest."""
+        """Wrap the samples in `disks`, which must have an entry for every disk of the guest, even an empty one."""
         self._disks = disks
 
     def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeSamples:
@@ -109,7 +114,9 @@ class VolumeSamples:
         return VolumeSamples(found)
 
     def including(self, ranges: Mapping[str, Sequence[tuple[int, int]]], volumes: Mapping[str, File]) -> VolumeSamples:
-        """Return these samples, led by those of AppliedRanges.outside() up to the first that is not all zeros."""
+        """Return these samples, with samples of the recently written `ranges` of each disk in front. The ranges come
+        from AppliedRanges.outside(), and are sampled in order until one is not all zeros.
+        """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks))
         for disk, recent in ranges.items():
             kept, newest = _not_blank(found[disk]), []
@@ -133,7 +140,7 @@ class VolumeSamples:
         return VolumeSamples(found)
 
     def after(self, writes: WriteSet) -> VolumeSamples:
-        """Return the samples once these writes are on the volumes."""
+        """Return the samples that are valid after `writes`: the untouched ones, and new ones from the written data."""
         found, limit = {}, _samples_per_disk(len(self._disks))
         for disk, samples in self._disks.items():
             kept = _untouched(disk, samples, writes)
@@ -142,8 +149,8 @@ class VolumeSamples:
         return VolumeSamples(found)
 
     def replaced_by(self, writes: WriteSet, batches: Sequence[WriteSet], volumes: Mapping[str, File]) -> VolumeSamples:
-        """For a set of *before-images*: add samples of the contents that `writes` replace. A volume that has
-        one of them again was rolled back. `batches`: those that were merged into `writes`, oldest first.
+        """Return these *before-images*, plus samples of some contents that `writes` replace. A volume that has such a
+        content again was rolled back. `batches` are the sets that were merged into `writes`, oldest first.
         """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks), BEFORE_IMAGES_MAX)
         for disk in found.keys() & volumes.keys() if limit >= SAMPLES_PER_BATCH else ():
@@ -159,8 +166,10 @@ class VolumeSamples:
         )
 
     def find_mismatch(self, volumes: Mapping[str, File], writes: WriteSet | None) -> str:
-        """Return the name of a volume whose content differs; "": none does. `writes`: the argument of outside(), which
-        may or may not have been applied; None for the samples of a resync.
+        """Return the name of the first volume that does not match its samples, or "" if all match.
+
+        A disk without samples must have only zeros in its head, except under `writes`, which may or may not have been
+        applied. If `writes` is None, as during a resync, that check is skipped.
         """
         for disk, samples in self._disks.items():
             volume = volumes.get(disk)
@@ -183,13 +192,13 @@ class VolumeSamples:
         return tuple(self._disks.get(disk, ()))
 
     def pack(self, total: int = SAMPLES_MAX) -> bytes:
-        """Return an equal share of up to `total` samples for each disk, in the order of their names."""
+        """Encode the samples for the superblock. Each disk, in name order, gets an equal share of `total` slots."""
         share = _samples_per_disk(len(self._disks), total) * _SAMPLE.size
         return b"".join(b"".join(map(_pack, samples)).ljust(share, b"\0") for _, samples in sorted(self._disks.items()))
 
     @classmethod
     def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeSamples:
-        """The inverse of pack(). `disks` names all disks of the guest."""
+        """Decode the samples that pack() has encoded. `disks` names all disks of the guest."""
         found, names = {}, sorted(disks)
         share = len(packed) // max(len(names), 1)
         for place, disk in enumerate(names):
@@ -224,7 +233,9 @@ def _evicted(new: ExtentSample, limit: int) -> int:
 
 
 def _untouched(disk: str, samples: Iterable[ExtentSample], writes: WriteSet) -> list[ExtentSample]:
-    """Each sync calls this twice with all samples, so it reads the extents once instead of calling touches()."""
+    """Return the samples of `disk` that `writes` do not overlap. Each sync calls this twice with all samples, so it
+    reads the writes' bounds once, instead of calling touches() for each sample.
+    """
     bounds = writes.bounds().get(disk, ())
     return [
         sample
@@ -248,7 +259,8 @@ def _crc_of_zeros(length: int) -> int:
 
 
 def _candidates(writes: WriteSet, disk: str) -> Iterator[Extent]:
-    """Yield each extent of a disk once. The second one depends on the data, because a guest may rewrite the last ones
+    """Yield each written extent of a disk once, in the order of preference for new samples: the last one, one chosen by
+    a checksum of the data, and then the rest backwards. The second varies because a guest may rewrite the last extents
     in every batch, and no sample would then get newer.
     """
     extents = writes.backwards(disk)
@@ -268,7 +280,9 @@ def _written(extents: Iterable[Extent]) -> Iterator[ExtentSample]:
 
 
 def _before_images(volume: File, disk: str, new: ExtentSample, batches: Sequence[WriteSet]) -> list[ExtentSample]:
-    """Return up to VERSIONS_MAX contents of an extent before the last batch that changes it, newest first."""
+    """Return samples of up to VERSIONS_MAX earlier contents of the extent that `new` covers, newest first. They come
+    from the volume and the `batches`, before the last batch that changes the extent.
+    """
     if (stored := read_extent(volume, new.offset, new.length)) is None:
         return []
     content, crcs = bytearray(stored), []
@@ -289,13 +303,15 @@ def _samples_in(content: bytes, start: int) -> Iterator[ExtentSample]:
 
 
 def _read(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
-    """Return the first and the last sample in the head of a volume that `writes` do not touch."""
+    """Return samples of the first and last non-zero sectors in a volume's head, among those outside `writes`."""
     found = _untouched(disk, _samples_in(_head(volume), 0), writes)
     return found[:1] + found[1:][-1:]
 
 
 def _read_range(volume: File, start: int, end: int) -> ExtentSample | None:
-    """Return a sample of whole sectors of a volume; None: they are unreadable, which a later read or write reports."""
+    """Read a range of whole sectors, and return its sample. Return None if it is unreadable, which a later read or
+    write reports.
+    """
     with suppress(OSError):
         if content := volume.read(start, end - start):
             return ExtentSample(start, len(content), crc32(content))
@@ -330,7 +346,7 @@ def _matches(volume: File, sample: ExtentSample) -> bool:
 
 
 def read_extent(volume: File, offset: int, length: int) -> bytes | None:
-    """Read an extent that need not be aligned to the volume's sectors; None: it is unreadable. The unit is bytes."""
+    """Read `length` bytes at `offset`, which need not be aligned to sectors. Return None if they are unreadable."""
     skip = offset % volume.sector
     with suppress(OSError):
         return volume.read(offset - skip, -(-(skip + length) // volume.sector) * volume.sector)[skip : skip + length]

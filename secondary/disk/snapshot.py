@@ -16,14 +16,15 @@ if TYPE_CHECKING:
 
 
 class DiskSnapshot:
-    """The volumes, and the sectors in which they differ from the snapshot's epoch. A base for a DiskOverlay.
+    """A read-only view of a guest's disks at one epoch, which can be the base of a DiskOverlay. It reads the volumes,
+    and keeps in memory the sectors in which they differ from that epoch.
 
-    The store calls preserve() before each write to the volumes. A fault closes the snapshot, and never reaches the
+    The store calls preserve() before each write to the volumes. An error closes the snapshot, and never reaches the
     store. Before take(), reads return the volumes as they are. Thread-safe.
     """
 
     def __init__(self, volumes: Mapping[str, File], sizes: Mapping[str, int], limit: int) -> None:
-        """`sizes`: of each disk. `limit`: the memory that the snapshot may use. Both are in bytes."""
+        """Create an empty snapshot of disks of these `sizes`, which may use `limit` of memory. Both are in bytes."""
         self.is_taken = False
         self.overflowed = False  # the limit has closed it
         self.error = ""  # the read error that has closed it
@@ -35,14 +36,16 @@ class DiskSnapshot:
         return Geometry(self._sizes[disk], self._volumes[disk].sector)
 
     def take(self, pending: Iterable[WriteSet]) -> None:
-        """Fix the epoch. `pending`: its writes that may be missing from the volumes, oldest first."""
+        """Take the snapshot at the committed epoch. `pending` has the committed writes that may be missing from the
+        volumes, oldest first.
+        """
         for writes in pending:
             self._save(writes)
         self.is_taken = True
 
     def preserve(self, writes: WriteSet) -> None:
-        """Save the sectors that `writes` will overwrite, unless they are saved. After close(), this returns at the end
-        of the current read.
+        """Read and save the sectors that `writes` will overwrite, unless they are saved already. If the snapshot is
+        closed meanwhile, this returns after the current read.
         """
         for disk, start, end in self._unsaved(writes):
             old = WriteSet()
@@ -108,7 +111,7 @@ class DiskSnapshot:
 
 
 def _adjacent_joined(writes: WriteSet) -> list[tuple[str, int, int]]:
-    """Return the spans of `writes`, so that sequential ones need one read."""
+    """Return the disk, start and end of the `writes`, with adjacent ones joined, so that they need only one read."""
     spans: list[tuple[str, int, int]] = []
     for disk, start, end in writes.spans():
         follows = spans and spans[-1][0] == disk and spans[-1][2] == start

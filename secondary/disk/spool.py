@@ -30,7 +30,9 @@ RECORD_BYTES: Final = 8 << 20  # a record ends at this size. One at a time is in
 
 
 class Spool:
-    """Consecutive records of the spool file. False if there are none."""
+    """Describes consecutive records of the spool file: their location, and the disk ranges that they write. It is false
+    if there are none.
+    """
 
     def __init__(self, records: SpoolRange = NO_SPOOL) -> None:
         self.records = records
@@ -43,7 +45,7 @@ class Spool:
         return self.records.size > 0
 
     def cover(self, writes: WriteSet) -> None:
-        """Add writes to `covered` and `cost`."""
+        """Add the ranges of `writes` to `covered`, and their estimated cost for the volumes to `cost`."""
         self.cost += cost_of(writes)
         spans = {
             (disk, start, end) if start < HEAD_BYTES else (disk, start - start % RUN, end + -end % RUN)
@@ -63,18 +65,18 @@ class Spool:
 
 
 class SpoolLog:
-    """The records of one guest's spool file. Thread-safe."""
+    """Appends, reads and frees the records of one guest's spool file. Thread-safe."""
 
     def __init__(self, file: SparseLogFile | None, disks: Iterable[str]) -> None:
-        """`file`: None refuses all writes. `disks` names all disks of the guest."""
+        """Start with no records in `file`; with None, every append() fails. `disks` names all disks of the guest."""
         self.file = file
         self._disks = sorted(disks)
         self._lock = threading.Lock()  # held while the file or `_used` changes
         self._used = NO_SPOOL
 
     def append(self, sets: Iterable[WriteSet], progressed: Callable[[], object]) -> Spool:
-        """Durably add these writes, oldest first. Calls `progressed` after each write. Raises OSError, and then adds
-        nothing.
+        """Append the writes of `sets`, oldest first, sync them, and return their records. Calls `progressed` after each
+        write to the file. Raises OSError, and then adds nothing.
         """
         with self._lock:
             file, spool = self._open(), Spool()
@@ -107,8 +109,8 @@ class SpoolLog:
             at += length
 
     def recover(self, records: SpoolRange) -> Spool | None:
-        """Verify the next records of an earlier process, and keep them until free(). None: they are damaged. Raises
-        OSError.
+        """Verify `records` that an earlier process has written, keep them until free(), and return their Spool. Call
+        this in the order of the file. Returns None if they are damaged. Raises OSError.
         """
         spool = Spool(records)
         if spool:
@@ -123,7 +125,9 @@ class SpoolLog:
         return spool
 
     def free(self, spool: Spool) -> None:
-        """Free the oldest or the newest records. No batch that could be replayed may name them."""
+        """Free the space of these records, which must be the oldest or the newest in the file. No batch that could
+        still be replayed may refer to them.
+        """
         if not spool:
             return
         _, start, end = spool.records
@@ -133,7 +137,7 @@ class SpoolLog:
             self._deallocate(start, end)
 
     def clear(self) -> None:
-        """Like free(), for the entire file."""
+        """Free all records of the spool file. No batch that could still be replayed may refer to them."""
         with self._lock:
             self._used = NO_SPOOL
             self._deallocate(0, 0)

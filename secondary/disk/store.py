@@ -108,10 +108,11 @@ class DiskStore:
         """Open the volumes as the last process or a power failure left them, and replay the journal. If they were
         replaced since, `mismatch` is set and they need a resync. Raises StateError, and then closes no file.
 
-        `volumes`: by the guest's name for each disk. `untouched`: no guest can have written to them since, even if they
-        were handed over; otherwise they need a resync. `booted`: the guest last ran from these volumes, so they are
-        crash-consistent and the resync keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, for the
-        time of each commit.
+        `volumes`: by the guest's name for each disk. `untouched`: no guest can have written to the volumes since the
+        journal was last written, even if they were handed over; otherwise they need a resync. `booted`: the guest last
+        ran from these volumes, so they are crash-consistent and the resync keeps an undo log; ignored if `untouched`.
+        `clock` returns s since 1970, for the time of each commit.
+
         `mark` detects a journal that was rolled back, whose replay would overwrite later writes. `progressed` is called
         on the writing thread, after each MiB or less of data. `apply_lag` is kept up to date. `will_replay` is called
         before a replay writes to the volumes.
@@ -189,12 +190,12 @@ class DiskStore:
 
     @property
     def commit_needs_journal(self) -> bool:
-        """Whether the next commit() has to be written ahead. Without writes, it must still discard the overlay log."""
+        """Whether the next commit() needs a batch in the journal: it has writes, or has to discard the overlay log."""
         return self._admitted.count > 0 or bool(self._admitted_spool) or self.overlay_log.in_use
 
     def is_quick_for(self, count: int, size: int) -> bool:
-        """Return whether admit() accepts `count` more writes with `size` bytes, and has little to merge. The caller
-        holds `lock`.
+        """Return whether admit() would accept `count` more writes of `size` bytes in total, and would be fast, because
+        few extents have to be merged. The caller holds `lock`.
         """
         if self.state is not DiskState.CONSISTENT or self._admitted_spool:
             return False
@@ -217,23 +218,23 @@ class DiskStore:
 
     @property
     def has_committed_spool(self) -> bool:
-        """Whether some of those are in the spool file."""
+        """Whether any committed writes that are not on the volumes yet are in the spool file."""
         return any(commit.spool for commit in [*self._commits])
 
     @property
     def admitted(self) -> list[tuple[str, int, int]]:
-        """The WriteSet.spans() that include all writes that were admitted and are not committed."""
+        """The disk, start and end in bytes of ranges that cover all admitted, uncommitted writes."""
         with self._memory:
             return [*self._admitted_spool.covered.spans(), *self._admitted.spans()]
 
     @property
     def admitted_bytes(self) -> int:
-        """The size of those writes."""
+        """The bytes of the admitted, uncommitted writes, in memory and in the spool file."""
         return self._admitted_spool.records.size + self._admitted.size
 
     @property
     def stored(self) -> StoredDiskState:
-        """What stored_state() would return without the pending writes."""
+        """The present state of the volumes, with their epoch and samples. Unapplied writes do not count."""
         stored = StoredDiskState(self.state, self.synced, self.time, self.undo, self.mismatch, self._volumes.samples)
         return stored._replace(name=self.name, before_images=self._volumes.before_images)
 
@@ -258,8 +259,8 @@ class DiskStore:
             self._admitted.update(new)
 
     def spool(self, new: WriteSet) -> None:
-        """Like admit(), but move these writes and the admitted ones to the spool file. Blocks on I/O. Raises
-        TooLargeError if that file cannot be written, or DiskError. Nothing is admitted then.
+        """Accept an epoch's writes into the spool file, and move those that admit() has kept in memory there too.
+        Blocks on I/O. Raises TooLargeError if that file cannot be written, or DiskError. Nothing is admitted then.
         """
         self._require_state(DiskState.CONSISTENT)
         self._volumes.require_valid(new)
@@ -292,7 +293,7 @@ class DiskStore:
                 self._admitted, self._admitted_spool = WriteSet(), Spool()
 
     def _add_commit(self, batch: Batch, spool: Spool) -> None:
-        """The caller holds `_memory`."""
+        """Queue a committed batch for the journal and the volumes, and add its cost. The caller holds `_memory`."""
         self._commits.append(commit := _Commit(batch, spool, spool.cost + cost_of(batch.writes)))
         self._commits_size += batch.writes.size
         self._apply_lag.cost += commit.cost
@@ -322,8 +323,9 @@ class DiskStore:
             return True
 
     def log_overlay(self, overlay: DiskOverlay) -> bool:
-        """Make the writes of a secondary VM durable, whose base is the committed epoch. Returns False if
-        write_ahead() does, or if `overlay_log` has an error. Raises DiskFailedError.
+        """Make the committed epoch durable, and then append a secondary VM's new writes to the overlay log. The VM's
+        base must be that epoch. Returns False if write_ahead() does, or if `overlay_log` has an error. Raises
+        DiskFailedError.
         """
         with self._log:
             if not self.write_ahead():
@@ -334,8 +336,9 @@ class DiskStore:
     def sync(self, *, final: bool = False) -> EpochId:
         """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage.
 
-        Without writes, the time of the last commit is stored only every REFRESH. A `final` sync stores it, and leaves
-        nothing to replay. Returns the last epoch that is on the volumes. Raises DiskFailedError.
+        While the guest writes nothing, the time of the last commit is stored only every REFRESH seconds. A `final` sync
+        always stores it, and leaves nothing to replay. Returns the last epoch that is on the volumes. Raises
+        DiskFailedError.
         """
         with self._files:
             if self.state is DiskState.INCONSISTENT:
@@ -417,7 +420,9 @@ class DiskStore:
 
     @property
     def overlay_log_full(self) -> bool:
-        """Whether a checkpoint is due. Unlike the overlay, its log also grows if the VM rewrites the same sectors."""
+        """Whether the overlay log exceeds a journal area, so that a checkpoint is due. Unlike the overlay, the log also
+        grows if the secondary VM rewrites the same sectors.
+        """
         return self.is_durable and self.overlay_log.length > self._journal.area
 
     def geometry(self, disk: str) -> Geometry:
@@ -437,11 +442,13 @@ class DiskStore:
             return apply_extents(bytearray(self._volumes.files[disk].read(offset, length)), offset, written)
 
     def new_snapshot(self, limit: int) -> DiskSnapshot:
-        """Return a snapshot of at most `limit` bytes, for take_snapshot()."""
+        """Return an empty snapshot of the disks for take_snapshot(), which may use `limit` bytes of memory."""
         return DiskSnapshot(self._volumes.files, self.sizes, limit)
 
     def take_snapshot(self, snapshot: DiskSnapshot) -> None:
-        """Keep the committed epoch in `snapshot` until that is closed, or the next one is taken. Thread-safe."""
+        """Make `snapshot` preserve the committed epoch, until it is closed or another one is taken. It overflows at
+        once if committed writes are in the spool file. Thread-safe.
+        """
         with self._memory:  # as in read_committed()
             if self.has_committed_spool:
                 snapshot.overflow()
@@ -470,7 +477,9 @@ class DiskStore:
         failpoints.point("disk.merged")
 
     def merge_log(self, will_merge: Callable[[list[WriteSet]], None]) -> bool:
-        """Like merge(), for the overlay log that an earlier store has left. Returns whether it had any writes."""
+        """Write the overlay log that an earlier store has left to the volumes, as merge() does for an overlay.
+        `will_merge` is called first, with its writes. Returns whether the log had any.
+        """
         self._require_state(DiskState.CONSISTENT)
         with self._log, errors_of(self.overlay_log.file or self._journal.file):
             writes, when = self.overlay_log.read(self.sizes)
@@ -539,7 +548,7 @@ class DiskStore:
 
     @property
     def undo_lost(self) -> str:
-        """Why this store has abandoned the undo log of that resync, if it has."""
+        """Why this store has abandoned the undo log of the resync in progress; empty if it has not."""
         return resync.undo_lost if (resync := self._resync) else ""
 
     @property
@@ -548,9 +557,9 @@ class DiskStore:
         return resync.resume if (resync := self._resync) else None
 
     def begin_resync(self, point: ResumePoint | None = None) -> None:
-        """Start a resync. If the volumes are consistent, the last committed epoch is synced first and becomes the state
-        that roll_back() restores. Admitted writes become part of the resync; `point` holds without them. Raises
-        DiskError.
+        """Start a direct resync. If the volumes are consistent, the last committed epoch is synced first and becomes
+        the state that roll_back() restores. Admitted writes become part of the resync; `point` is the resume point that
+        is valid without them. Raises DiskError.
         """
         if self.state is DiskState.CONSISTENT:
             self.sync(final=True)
@@ -573,7 +582,9 @@ class DiskStore:
                     self._admitted, self._admitted_spool = WriteSet(), Spool()
 
     def queue_resync(self, new: WriteSet, point: ResumePoint | None = None) -> None:
-        """Queue writes for sync() and finish_resync(). See Resync.queue()."""
+        """Queue writes of a direct resync for sync() or finish_resync(). `point` is the resume point that is valid once
+        all earlier writes are on the volumes. Raises JournalFullError if the queue is full, and DiskError.
+        """
         resync = self._resync
         self._require_state(DiskState.INCONSISTENT)
         self._volumes.require_valid(new)
@@ -622,7 +633,9 @@ class DiskStore:
 
     @contextmanager
     def _resync_step(self) -> Iterator[Resync]:
-        """Refuse all further steps of a resync once one has failed, because data may be missing from the volumes."""
+        """Return a context for one step of the resync. If the step fails, all further steps are refused, because data
+        may be missing from the volumes.
+        """
         assert self._resync is not None, "the volumes are inconsistent"
         try:
             yield self._resync
@@ -635,7 +648,7 @@ class DiskStore:
             raise
 
     def _end_resync(self, epoch: EpochId, when: float) -> None:
-        """Mark the synced volumes as consistent at `epoch`. `when`: see Superblock.time."""
+        """Mark the synced volumes as consistent at `epoch`, whose data was current at `when` (s since 1970)."""
         self._volumes.complete_samples()
         self._resync = None
         self._write_superblock(DiskState.CONSISTENT, epoch, when)
@@ -653,7 +666,9 @@ class DiskStore:
     # ------------------------------------------------------------ superblocks
 
     def _write_superblock(self, state: DiskState, epoch: EpochId, when: float | None = None) -> None:
-        """Durably write a superblock. `when`: see Superblock.time; None: `epoch` is `synced`."""
+        """Durably write a superblock with this `state` and `epoch`. `when` is the time at which that epoch's data was
+        current, in s since 1970. It may be None if `epoch` is `synced`.
+        """
         with self._log:
             # After an error either superblock may be the valid one. A guest may be given the volumes in both cases.
             if state is not self.state:
@@ -679,7 +694,7 @@ class DiskStore:
         self._free_undo_log(superblock)
 
     def _discard_overlay_log(self) -> None:
-        """Begin another version of the volumes, with the next superblock."""
+        """Discard the overlay log by starting a new version of the volumes. The next superblock makes that durable."""
         with self._log:
             self.overlay_log.begin(self._journal.number + 1)
 
@@ -723,7 +738,9 @@ class DiskStore:
             self._apply()
 
     def _apply(self) -> None:
-        """Perform steps 3 to 5 for the batches that are durable. After an error, the next call repeats them."""
+        """Write the journal's durable batches to the volumes, and sync them: steps 3 to 5 in the module's docstring.
+        After an error, the next call repeats these steps.
+        """
         with self._memory:
             commits = [*takewhile(lambda commit: commit.position, self._commits)]
         if commits:
@@ -755,7 +772,9 @@ class DiskStore:
             self._applied_spool = Spool()
 
     def _writes_of(self, commits: Sequence[_Commit]) -> Iterator[WriteSet]:
-        """Yield their writes in order, merged as far as they are in memory."""
+        """Yield the writes of `commits` in order. Consecutive batches in memory are merged into one set, and spooled
+        writes are read one record at a time.
+        """
         merging: list[WriteSet] = []
         for commit in commits:
             if commit.spool:

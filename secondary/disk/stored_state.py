@@ -43,8 +43,8 @@ class StoredDiskState(NamedTuple):
 
 
 def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None) -> StoredDiskState | None:
-    """Inspect a journal and the given volumes without writing. None: they never were a replica. Raises StateError and
-    OSError.
+    """Return the state to which a DiskStore would recover these volumes from the journal `file`, without writing.
+    Return None if they never were a replica. Raises StateError and OSError.
     """
     journal = Journal(file, mark)
     if (superblock := journal.superblock) is None:
@@ -78,7 +78,9 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
 
 
 def recent_writes(journal: StoredDiskState, disk: str, volume: Path) -> tuple[RecentWrite, ...]:
-    """Return the extents of a replica whose before-images are known, and differ from its content. Raises OSError."""
+    """Return the recently written extents of a replica's disk, each with the checksum of an earlier content and of its
+    present one. An extent that has returned to an earlier content is omitted. Raises OSError.
+    """
     found = []
     with closing(DirectFile(volume, read_only=True)) as file:
         for offset, length, before in journal.before_images.of(disk):
@@ -92,18 +94,19 @@ def recent_writes(journal: StoredDiskState, disk: str, volume: Path) -> tuple[Re
 
 
 def before_images_of(superblock: Superblock) -> VolumeSamples:
-    """Return VolumeSamples.replaced_by() of the writes up to the superblock's sync."""
+    """Return a superblock's before-images: the checksums of contents that recent writes have replaced."""
     return VolumeSamples.unpack(superblock.before_images, superblock.disks)
 
 
 def samples_of(superblock: Superblock) -> VolumeSamples:
-    """Return the samples that the volumes have, however much of the replay has reached them."""
+    """Return a superblock's samples. The volumes match them regardless of how far the replay has progressed."""
     return VolumeSamples.unpack(superblock.samples, superblock.disks)
 
 
 def find_mismatch(journal: Journal, volumes: Mapping[str, File], replayed: WriteSet | None) -> Problem | None:
-    """Check that the volumes belong to a journal, whose batches have been read. `replayed` covers their writes; None:
-    some are not known, so a disk without samples cannot be checked.
+    """Return why the volumes do not belong to the journal, or None if they do. Call read_batches() first. `replayed`
+    covers the writes of those batches. It is None if some are not known, and a disk without samples is then not
+    checked.
     """
     superblock = journal.superblock
     if superblock is None or journal.is_damaged:
@@ -123,7 +126,7 @@ def check_sizes(sizes: Mapping[str, int], volumes: Mapping[str, File]) -> Proble
 
 
 def invalidated(superblock: Superblock) -> Problem | None:
-    """Report a superblock that DiskStore.invalidate() has written."""
+    """Return the problem if this superblock records that the volumes were invalidated, and otherwise None."""
     if superblock.state is not DiskState.UNKNOWN or not superblock.number:
         return None
     return Problem(
@@ -133,7 +136,7 @@ def invalidated(superblock: Superblock) -> Problem | None:
 
 
 def overwritten(name: str) -> Problem | None:
-    """Report the volume `name`, whose samples differ; "": there is none."""
+    """Return the problem for the volume `name`, which does not match its samples. Return None if `name` is empty."""
     if not name:
         return None
     return Problem(

@@ -42,7 +42,7 @@ class UndoLog:
     """The undo log of one guest. Only one thread at a time may use it."""
 
     def __init__(self, file: LogFile, volumes: Mapping[str, File], progressed: Callable[[], object]) -> None:
-        """`volumes` has the volume of each disk. save() calls `progressed` after each MiB or less."""
+        """Start an empty log in `file` for the `volumes`, by disk. save() calls `progressed` after each MiB or less."""
         self.file = file
         self.end = UndoEnd()  # of the records that are on stable storage
         self._volumes, self._progressed = volumes, progressed

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 class ReplicaVolumes:
-    """Only one thread at a time may write."""
+    """Writes to the open volumes of a replica, and keeps their samples current. Only one thread at a time may write."""
 
     def __init__(self, files: Mapping[str, File], wrote: Callable[[int, int], object]) -> None:
-        """`files`: by the guest's name for each disk. `wrote` is called after each MiB or less, with the number of
-        separate ranges and their bytes.
+        """Wrap the open `files`, which are keyed by the guest's name for each disk. `wrote` is called after each MiB or
+        less of writes, with the number of separate ranges and their bytes.
         """
         self.files = files
         self.sizes: Mapping[str, int] = {disk: file.size for disk, file in files.items()}  # a file may be larger
@@ -33,11 +33,11 @@ class ReplicaVolumes:
         self.applied = AppliedRanges()  # of the batches since the volumes became consistent
 
     def sample_outside(self, replayed: WriteSet) -> None:
-        """Update `samples` for a superblock after which a replay repeats these writes, and no earlier ones."""
+        """Update `samples` for the next superblock, so that they avoid the writes that its replay would repeat."""
         self.samples = self.samples.outside(replayed, self.files).including(self.applied.outside(replayed), self.files)
 
     def reset_history(self) -> None:
-        """Drop what is known of earlier writes, because the volumes get other sizes or a resync."""
+        """Drop the applied ranges and the before-images, because the volumes are about to be resized or resynced."""
         self.applied, self.before_images = AppliedRanges(), VolumeSamples(dict.fromkeys(self.files, ()))
 
     def write(self, writes: WriteSet) -> None:
