@@ -185,9 +185,7 @@ class CommandHandler:
         self._run(requests.RenewQuiesce(guest, token))
 
     def unquiesce(self, guest: str, token: str) -> None:
-        """End the quiesce that `token` identifies, so that the volumes advance again. See
-        VolumeQuiescer.unquiesce().
-        """
+        """End the quiesce that `token` identifies, so that the volumes advance. See VolumeQuiescer.unquiesce()."""
         self._run(requests.Unquiesce(guest, token))
 
     def start_drill(self, guest: str, client: HostIdentity, settings: DrillSettings) -> None:

@@ -49,11 +49,11 @@ class Image:
         return min(self._reserved.count() * EXTENT_PAGES, self.nr_pfns) * PAGE_SIZE
 
     def is_destroyed(self) -> bool:
-        """Return whether the domain that has the pages was destroyed. See ReplicaMemory."""
+        """Return whether an operator has destroyed the domain that has the pages. Raises HypervisorError."""
         return self._memory.is_destroyed()
 
     def leave(self) -> None:
-        """Make close() leave the pages for the next secondary process. See ReplicaMemory."""
+        """Make close() leave the pages for the next secondary process, if possible. May block."""
         self._memory.leave()
 
     def close(self) -> None:
