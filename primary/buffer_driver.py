@@ -54,7 +54,7 @@ class BufferDriver:
 
     @property
     def shortage(self) -> int:
-        """The pages that the buffers lack to hold the guest's working set. 0 unless the guest rewrites its pages."""
+        """The further pages that the buffers need for the guest's working set. 0 unless it rewrites its pages."""
         sizing = self._sizing
         return max(sizing.needed - max(self._share.limit, self.held), 0) if self._memory.working_set.is_rewritten else 0
 

@@ -314,7 +314,7 @@ def _make_directory(directory: Path) -> None:
 
 
 def _remedy(path: Path) -> str:
-    """Return the sentence for an error message that tells the operator how to replace this invalid key file."""
+    """Return the sentence of an error message that explains how an operator replaces this invalid key file."""
     return {
         "trusted": f"Run `checkpointd keys trust {path.stem} KEY`, which replaces it.",
         "cluster": "Restart the agent, which rewrites it.",
