@@ -29,10 +29,10 @@ def wake_agent(run_dir: Path) -> None:
 
 
 class WakeListener(Closing):
-    """The agent's socket. It replaces that of an earlier agent."""
+    """The socket on which the agent receives wake-ups from this host's daemons. It replaces any earlier one."""
 
     def __init__(self, run_dir: Path) -> None:
-        """Raises StateError."""
+        """Create the socket in `run_dir`. Raises StateError."""
         self._path = paths.private(run_dir) / _NAME
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:

@@ -21,12 +21,12 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import ClientNetwork
 
 INTERVAL: Final = 0.5  # s between two tests
-# The interfaces are read after each event of the kernel, and in every so many tests. A host may have hundreds.
+# Tests between two reads of the interfaces, unless the kernel reports a change. A host may have hundreds of them.
 REFRESH_TESTS: Final = 20
 UNKNOWN_AFTER: Final = 2  # unanswered requests in a row; the loss of one packet is normal
-FAILED_AFTER: Final = 5
+FAILED_AFTER: Final = 5  # unanswered requests in a row
 UPLINKS_DIRECTORY: Final = "uplinks"  # in the run directory: an empty file for each name of UplinkCheck.found
-# No route; one of the types unreachable, prohibit and blackhole; a kernel without IPv6.
+# The errors for no route, for a route of the type unreachable, prohibit or blackhole, and for a kernel without IPv6.
 _NO_ROUTE: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL, errno.EOPNOTSUPP)
 _REMOTE: Final = ("203.0.113.1", "2001:db8:ffff::1")  # reserved for documentation, so only a default route leads there
 
@@ -44,8 +44,8 @@ def uplinked_bridges(attachments: Sequence[Attachment]) -> tuple[str, ...]:
 
 
 class ClientNetworkTest(Closing):
-    """Each call assesses the guest's uplinks, and sends one request to its probe address. It may block in the kernel,
-    and raises OSError.
+    """A callable test of whether this host can reach a guest's clients. Each call assesses the guest's uplinks, and
+    sends a request to its probe address, if it has one. A call may block in the kernel, and raises OSError.
     """
 
     def __init__(self, attachments: Sequence[Attachment], network: ClientNetwork, run_dir: Path) -> None:
@@ -73,7 +73,9 @@ class ClientNetworkTest(Closing):
         )
 
     def assess_links(self) -> Evidence:
-        """Read the interfaces, and assess the guest's uplinks. This alone needs no close(). Raises OSError."""
+        """Read this host's interfaces, and return whether the guest's uplinks work. Raises OSError. A caller that uses
+        only this method need not call close().
+        """
         known = set(os.listdir(self._directory) if self._directory.is_dir() else ())
         interfaces = topology.read_interfaces()
         check = UplinkCheck(
@@ -91,7 +93,9 @@ class ClientNetworkTest(Closing):
         return Evidence(Condition.OK, host_only.check(self._attachments, interfaces)) if result.ok else result
 
     def _probe(self, address: str) -> Evidence:
-        """Count requests and not time, so that a busy host misses no reply."""
+        """Collect the replies from the probe address, send it the next request, and return whether it is reachable. The
+        limits count unanswered requests and not time, so that a busy host does not mistake its own delay for a loss.
+        """
         for bridge in self._network.uplinked or ("",):
             if bridge not in self._probes:
                 self._probes[bridge] = AddressProbe(address, bridge)
@@ -127,7 +131,7 @@ def _default_route() -> int:
 
 
 class ClientNetworkMonitor(Closing):
-    """Runs the ClientNetworkTest of one guest. Only evidence() is thread-safe."""
+    """Repeatedly tests the network to one guest's clients, on a separate thread. Only evidence() is thread-safe."""
 
     def __init__(self, run_dir: Path, clock: Callable[[], int]) -> None:
         self._run_dir = run_dir

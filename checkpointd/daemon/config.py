@@ -342,7 +342,7 @@ class PrimaryOptions(CommonOptions):
 
     @property
     def effective_fence_delay(self) -> int | None:
-        """The ns from the secondary's last message to its fence. None: it is never fenced."""
+        """The time in ns from the secondary's last message until the primary fences its host. None: it never does."""
         return self.peer_timeout + self.fence_delay if self.on_peer_loss == "fence" else None
 
     def _colo_contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -470,7 +470,7 @@ class SecondaryOptions(CommonOptions):
 
 # The fields of PrimaryOptions that a reload changes.
 RELOADABLE = ("fence_devices", *(name for name, row in rows(PrimaryOptions).items() if row.reloadable))
-# Those that etcd or another host may set for a guest. None names a program, a path or a peer, or is unsafe.
+# The fields that etcd or another host may set for a guest. None names a program, a path or a peer, or is unsafe.
 PER_GUEST = (
     *("mode", "interval", "max_overhead", "max_interval", "max_output_delay", "max_throttle"),
     *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),

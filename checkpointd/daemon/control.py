@@ -45,7 +45,7 @@ class ControlServer(Closing):
     """
 
     def __init__(self, run_dir: Path, name: str, handlers: Handlers) -> None:
-        """`name` must be unique in the run directory. Raises StateError."""
+        """Create the socket, and start serving it. `name` must be unique in the run directory. Raises StateError."""
         self._dispatcher = Dispatcher(handlers, DaemonError)
         self.path = paths.private(paths.private(run_dir.absolute()) / "daemons") / f"{name}.sock"
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -107,7 +107,7 @@ class ControlServer(Closing):
             )
             return
         request = _receive(connection, MAX_REQUEST, time.monotonic() + REQUEST_TIMEOUT)
-        if _is_closed_by_peer(connection):  # the command has reported a failure, perhaps long ago
+        if _is_closed_by_peer(connection):  # the client has given up and reported a failure, so do not execute this
             return
         try:
             reply = self._dispatcher.execute(self._dispatcher.decode(request))
@@ -154,7 +154,7 @@ def send_command(entry: DaemonEntry, request: Request[Reply], timeout_factor: fl
 
 
 def _is_closed_by_peer(connection: socket.socket) -> bool:
-    """A peer that has only shut down its sending side causes no POLLHUP."""
+    """Return whether the client has closed the connection entirely, and not only shut down its sending side."""
     poll = select.poll()
     poll.register(connection, select.POLLHUP)
     return bool(poll.poll(0))

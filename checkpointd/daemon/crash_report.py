@@ -45,7 +45,9 @@ class EventTrace:
         self._state = ""
 
     def record(self, event: object, instructions: Sequence[object], state: str, *, routine: bool = False) -> None:
-        """An event is routine if it leaves the state unchanged, and has no instructions or `routine` is set."""
+        """Record an event with its instructions, and the state after it. The event counts as routine if it leaves the
+        state unchanged, and either has no instructions or `routine` is set.
+        """
         entries = self._routine[type(event)] if state == self._state and (routine or not instructions) else self._kept
         entries.append((self._count, time.time(), event, tuple(instructions), state))
         self._count, self._state = self._count + 1, state

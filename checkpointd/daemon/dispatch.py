@@ -1,4 +1,4 @@
-"""The encoding of requests, and the dispatcher. The table of requests is ha/requests.py.
+"""Encodes requests to a daemon and their replies, and calls the handlers. ha/requests.py defines the requests.
 
 A request is a dataclass. Its fields are the arguments, and its type parameter is the reply. Both transports, the
 control socket (control.py) and the agent's port (cluster/rpc.py), carry the same JSON:
@@ -32,7 +32,7 @@ class Request(Generic[Reply]):
     """A request to a daemon."""
 
     timeout: ClassVar[float] = TIMEOUT  # s that the caller waits for the reply
-    outlasts_caller: ClassVar[bool] = False  # an operator's change, which a daemon completes once it has begun
+    outlasts_caller: ClassVar[bool] = False  # whether it is a change that continues if the command is interrupted
 
 
 # A handler gets the arguments as keywords, and returns the reply. Its CheckpointdError is passed to the caller.
@@ -48,7 +48,9 @@ def encode_error(error: CheckpointdError) -> bytes:
 
 
 def decode_reply(request: Request[Reply], message: bytes) -> Reply:
-    """Return the result. Raises the handler's CheckpointdError, or ValueError if `message` is malformed."""
+    """Decode the reply to `request`, and return its result. Raises the CheckpointdError that the daemon's handler has
+    reported, or ValueError if `message` is malformed.
+    """
     (base,) = vars(type(request))["__orig_bases__"]
     try:
         reply = json.loads(message)
@@ -64,13 +66,13 @@ class Dispatcher:
     """Decodes requests, and calls their handlers. Thread-safe."""
 
     def __init__(self, handlers: Handlers, internal_error: type[CheckpointdError]) -> None:
-        """`internal_error` is reported to the caller if a handler has a bug."""
+        """`internal_error` is the error that the caller gets if a handler raises an unexpected exception."""
         self._handlers = handlers
         self._kinds = {kind.__name__: kind for kind in handlers}
         self._internal_error = internal_error
 
     def decode(self, message: bytes) -> Request[Any]:
-        """Return a request that has a handler. Raises UsageError."""
+        """Decode a request. Raises UsageError if it is malformed, or if this daemon has no handler for it."""
         try:
             fields = codec.parse(message)
             name, arguments = str(fields["request"]), fields.get("arguments", {})

@@ -1,4 +1,4 @@
-"""Prometheus histograms and summaries that leave all but two additions to the scrape.
+"""Cheap Prometheus histograms and summaries: recording a value takes two additions, and a scrape does the rest.
 
 An epoch makes over a dozen observations. With the classes of prometheus_client, each takes four calls and two locks.
 """
@@ -49,7 +49,7 @@ class Histogram:
 
 
 class PhaseSummary:
-    """A summary in seconds, with the label `phase`, of an operation that has several. Thread-safe."""
+    """A Prometheus summary of the seconds spent in each phase of an operation, with the label `phase`. Thread-safe."""
 
     def __init__(self, name: str, text: str, *, phases: Sequence[str], registry: CollectorRegistry) -> None:
         self._name, self._text, self._phases = name, text, phases
@@ -58,7 +58,7 @@ class PhaseSummary:
         registry.register(self)
 
     def observe(self, times_ns: Sequence[int]) -> None:
-        """Record the duration of each phase, in their order. 0: it was not reached."""
+        """Record one duration for each phase, in their order. A phase with 0 was not reached, and is not counted."""
         with self._lock:
             for index, time_ns in enumerate(times_ns):
                 if time_ns:

@@ -1,4 +1,4 @@
-"""What `checkpointd drill` and the secondary exchange, and what `status` reports of a drill.
+"""The settings, progress and result of a drill, which `checkpointd drill` and the secondary exchange.
 
 The comment on each field of DrillResult is its description in the reference manual.
 """

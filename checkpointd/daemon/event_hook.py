@@ -37,8 +37,8 @@ _EXPENDABLE: Final = ("/bin/sh", "-c", 'echo 1000 >/proc/self/oom_score_adj; exe
 
 
 class EventHook(Closing):
-    """Runs `command` for each event, from start() until close(). None: there is no hook. `failed` is called for each
-    event for which the program has failed.
+    """Runs the operator's `command` for each history event, from start() until close(). If `command` is None, nothing
+    is run. `failed` is called for each event for which the program has failed.
     """
 
     def __init__(self, command: Sequence[str] | None, state_dir: Path, failed: Callable[[], None]) -> None:
@@ -53,17 +53,17 @@ class EventHook(Closing):
     def start(self) -> None:
         if self._command:
             self._poller.start()
-        else:  # a hook that is configured later does not receive the events until then
+        else:  # so that a hook that is configured later does not receive the events of the time without one
             with suppress(OSError):
                 (self._state_dir / POSITIONS).unlink()
 
     def close(self) -> None:
-        """Kill a program that is running. The next agent passes its event again."""
+        """Stop following the history, and kill the program if it is running. The next agent passes that event again."""
         self._closing = True
         self._poller.stop(CLOSE_TIMEOUT)
 
     def poll(self) -> float:
-        """Pass the new events, and return the seconds until the next call. Blocks on the disk and on the program."""
+        """Run the program for each new event, and return the seconds until the next call. May block."""
         try:
             self._pass_new_events()
             self._is_unreadable = False
@@ -95,7 +95,7 @@ class EventHook(Closing):
         self._store()
 
     def _new_events(self, file: Path) -> Iterator[tuple[str, bytes, StateChange]]:
-        """Yield the name of `file`, and each line after its position with its event."""
+        """Return the events of a history file that the program has not received yet, as (file name, line, event)."""
         lines = list(dict.fromkeys(history.lines(file)))  # a rotation during the read repeats lines
         last = self._positions.setdefault(file.name, lines[-1] if lines else b"")  # a new hook gets no past events
         start = lines.index(last) + 1 if last in lines else 0
@@ -109,7 +109,7 @@ class EventHook(Closing):
         return ((file.name, line, event) for line in lines[start:] if (event := history.parse(line)))
 
     def _run(self, event: StateChange) -> bool:
-        """Run the program once. Return False if close() has interrupted it."""
+        """Run the program for one event, and log a failure. Return False only if close() has killed the program."""
         assert self._command, "the thread runs only with a command"
         fields = {"ROLE": event.role, "STATE": event.state, "CODE": event.code or "", "GUEST": event.guest}
         fields["TEXT"] = history.describe(event)
@@ -151,7 +151,9 @@ class EventHook(Closing):
             return {}
 
     def _store(self) -> None:
-        """Not with util/atomic.py, which would take the space that is reserved for ownership records."""
+        """Store durably which events the program has received. This does not use util/atomic.py, which would take the
+        space that is reserved for ownership records.
+        """
         new = self._state_dir / f"{POSITIONS}.new"
         with new.open("wb") as file:
             file.write(state_file.dumps(self._positions))

@@ -1,6 +1,6 @@
 """A failed attempt to protect a guest, and the files in which a primary leaves one for its agent or supervisor.
 
-They cannot take that from the process, because systemd may have restarted it between two polls.
+The agent and the supervisor cannot query the process instead: systemd may have restarted it between two polls.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from checkpointd.util import codec
 from checkpointd.util.atomic import put_volatile
 from checkpointd.util.problem import Problem
 
-# ns for which a state error counts. That is longer than systemd needs for the next attempt, and shorter than the
+# ns for which a state error is recent. That is longer than systemd needs for the next attempt, and shorter than the
 # default --engine-restart-timeout, so only repeated errors cause a failover.
 STATE_ERROR_NS: Final = 5_000_000_000
 
@@ -40,7 +40,7 @@ def store_exit(run_dir: Path, uuid: str, problem: Problem) -> None:
 
 
 def last_exit(run_dir: Path, uuid: str) -> Failure | None:
-    """Return what store_exit() has last recorded. None: nothing, or it is being written."""
+    """Return why the guest's primary has last exited, as store_exit() has recorded it. None: no complete record."""
     return codec.load_if_valid(Failure, _file(run_dir, uuid))
 
 
@@ -51,7 +51,7 @@ def store_state_error(run_dir: Path, uuid: str, problem: Problem) -> None:
 
 
 def has_recent_state_error(run_dir: Path, uuid: str) -> bool:
-    """Return whether store_state_error() has recorded an error within STATE_ERROR_NS."""
+    """Return whether the guest's primary has exited because of its state directory within the last STATE_ERROR_NS."""
     last = codec.load_if_valid(Failure, _state_error_file(run_dir, uuid))
     return last is not None and 0 <= time.monotonic_ns() - last.at_ns < STATE_ERROR_NS
 

@@ -1,4 +1,4 @@
-"""Gathers a host's fitness for one guest, without ever blocking the caller (docs/design/fitness.md)."""
+"""Gathers the evidence that this host can run a guest, without ever blocking the caller (docs/design/fitness.md)."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ EvidenceSource: TypeAlias = Callable[[], Evidence]  # thread-safe and non-blocki
 
 # ns; a test that takes longer has hung. A busy disk completes a flush within seconds.
 DEADLINE_NS: Final = 15_000_000_000
-# A test has hung only if this many readings, spread over the deadline, have found it running. So the time in which the
-# whole process was stopped is not attributed to the resource.
+# A test has hung only if this many calls of evidence(), spread over the deadline, have found it running. So the time in
+# which the whole process was stopped is not attributed to the resource.
 READINGS: Final = 10
-# A result is no longer ok once the next is late by this share of the deadline. So if both hosts hang at the same time,
-# neither is still ok when the other has failed.
+# An ok result becomes unknown once the next one is late by the deadline divided by this. So if the tests of both hosts
+# hang at the same time, neither host is still ok when the other has failed.
 LATE_DIVISOR: Final = 3
 CLOSE_TIMEOUT: Final = 0.2  # s that close() waits for a running test; well below the heartbeat timeout
 
 
 class Probe:
-    """The evidence from a blocking test that a Poller repeats. Thread-safe."""
+    """Repeats a blocking test of a resource on a separate thread, and provides its last result. Thread-safe."""
 
     def __init__(
         self,
@@ -40,8 +40,8 @@ class Probe:
         hung: Evidence,
         finish: Callable[[], None] = lambda: None,
     ) -> None:
-        """`name`: of the thread. `interval`: seconds between two tests. `hung`: the result after DEADLINE_NS.
-        `finish` is called on the thread after the last test.
+        """`name` names the thread. `interval` is the seconds between two tests. `hung` is the result of a test that
+        runs for longer than DEADLINE_NS. `finish` is called on the thread after the last test.
         """
         self._name = name
         self._test = test
@@ -63,7 +63,9 @@ class Probe:
         self._poller.stop(CLOSE_TIMEOUT if (self._running_ns or 0) < DEADLINE_NS else 0)
 
     def evidence(self) -> Evidence:
-        """Return the last result; an ok one only if it is recent. Call this at least once a second."""
+        """Return the result of the last test, or the `hung` result if the running test has exceeded its deadline. An ok
+        result that is outdated becomes UNKNOWN. Call this at least once a second, because the calls time the test.
+        """
         with self._lock:
             now_ns = self._clock()
             if self._running_ns is not None:
@@ -95,7 +97,9 @@ class Probe:
 
 
 class FitnessMonitor:
-    """Combines one source for each resource, and detects their failures and recoveries."""
+    """Combines the evidence on this host's storage, state directory, client network and device model into one Fitness,
+    and reports their failures and recoveries.
+    """
 
     def __init__(
         self,
@@ -106,7 +110,7 @@ class FitnessMonitor:
         device_model: EvidenceSource = lambda: OK,
     ) -> None:
         self._sources = storage, state_directory, client_network, device_model
-        self._failed: set[Resource] = set()  # reported, and not ok since
+        self._failed: set[Resource] = set()  # resources whose failure was reported, and that have not recovered
 
     def read(self) -> Fitness:
         """Return the fitness as of now. Thread-safe and non-blocking."""

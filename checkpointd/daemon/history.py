@@ -37,15 +37,17 @@ FILE_LIMIT = 1 << 20
 TEXT_LIMIT = 600  # characters of a reason, and of a name
 QUEUE_LIMIT = 1000  # events queued while the disk is blocked; further events are dropped
 CLOSE_TIMEOUT = 2.0  # s; how long a blocked disk may delay a daemon's exit
-DRILL_ROLE = "drill"  # of the event that has the outcome of a drill as its state
-# In the events of a primary with --mode colo: the mode in effect, or the window after the loss of a secondary VM.
+DRILL_ROLE = "drill"  # the role in a drill's event, whose state is the drill's outcome
+# Further states in the events of a primary with --mode colo: the mode in effect, or that the secondary VM was lost.
 COLO_STATES = ("colo", "remus", "vm-lost")
 _COMMANDS = "commands.jsonl"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """An operator's command. Its event has the time of its start, and any error as the reason."""
+    """An operator's command, as part of a history event. The event's time is the start of the command, and its reason
+    is the command's error, if any.
+    """
 
     user: str  # the login name, also after sudo
     host: str  # the hostname of the machine on which it was entered
@@ -115,7 +117,7 @@ class HistoryWriter(Closing):
         self._thread.start()
 
     def add(self, change: StateChange) -> None:
-        """Record a change unless it is a repetition. Thread-safe and non-blocking."""
+        """Queue a change for writing, unless its `recorded` is False. Thread-safe and non-blocking."""
         if change.recorded:
             with suppress(queue.Full):
                 self._queue.put_nowait(change)
@@ -146,12 +148,14 @@ class HistoryWriter(Closing):
 
 
 def add_command(state_dir: Path, event: StateChange) -> str:
-    """Append the event of a command, which replaces an earlier one with the same time. Return why that has failed, or
-    "". Does nothing unless `state_dir` exists and belongs to this user, because the daemons must be able to read it.
+    """Append an operator's command to the history. Return why the write has failed, or "" if it has not.
 
-    A child process writes, for at most CLOSE_TIMEOUT: `recover` and `switchover` are needed when the file system hangs,
-    and a thread that waits for it would keep them from exiting. The fork is safe although the command may have threads:
-    the child only encodes and writes, so it needs none of their locks.
+    For readers, the event replaces an earlier one with the same time. Nothing is written unless `state_dir` exists and
+    belongs to this user, because the daemons must be able to read the file.
+
+    A child process writes, and the wait for it ends after CLOSE_TIMEOUT: `recover` and `switchover` are needed when the
+    file system hangs, and a blocked thread would keep them from exiting. The fork is safe although the command may have
+    threads: the child only encodes and writes, so it needs none of their locks.
     """
     reader, writer = os.pipe()
     with open(reader, "rb", buffering=0) as reply:
@@ -192,18 +196,20 @@ def read(state_dir: Path) -> list[StateChange]:
 
 
 def read_with_commands(state_dir: Path) -> list[StateChange]:
-    """Like read(), with the most recent commands, and sorted by time."""
+    """Return the most recent events of all daemons and the most recent commands, sorted by time. Raises OSError."""
     commands = {each.time: each for each in _events(state_dir / _COMMANDS)}
     return sorted([*read(state_dir), *_latest(commands.values())], key=lambda change: change.time)
 
 
 def files(state_dir: Path) -> tuple[Path, Path]:
-    """Return the current files of the commands, and of the other events."""
+    """Return the paths of the two current history files: one for commands, and one for all other events."""
     return state_dir / _COMMANDS, _current(state_dir)
 
 
 def sizes(current: Path) -> list[int]:
-    """Return the bytes of a file and of its predecessor, which change with each event. Raises OSError."""
+    """Return the sizes in bytes of a history file and of its rotated predecessor, as far as they exist. A caller
+    compares them to detect new events. Raises OSError.
+    """
     found = []
     for path in (current, _old(current)):
         with suppress(FileNotFoundError):
@@ -212,7 +218,7 @@ def sizes(current: Path) -> list[int]:
 
 
 def lines(current: Path) -> list[bytes]:
-    """Return the lines of a file and of its predecessor, in the order of writing. Raises OSError."""
+    """Return the lines of a history file and of its rotated predecessor, oldest first. Raises OSError."""
     found: list[bytes] = []
     for path in (current, _old(current)):  # in this order, a rotation meanwhile repeats lines instead of hiding them
         with suppress(FileNotFoundError), path.open("rb") as file:
@@ -225,7 +231,7 @@ def _events(current: Path) -> Iterator[StateChange]:
 
 
 def _latest(events: Iterable[StateChange]) -> list[StateChange]:
-    """Return the events that were written last. After a step of the clock, they do not have the highest times."""
+    """Return the last KEPT events in the order of writing, and not by time, because the clock can be set back."""
     return [*events][-KEPT:]
 
 

@@ -1,8 +1,8 @@
-"""Reads the configuration file, or its last valid copy while the file is invalid, so that no recovery depends on it.
+"""Reads the configuration file. While it is invalid, its last valid copy is used, so that recoveries still work.
 
 The file is valid only as a whole: a misspelt table or key may be the one that sets the state directory. For the same
-reason, the copy is looked up in the default state directory. In a cluster the agent stores it after each change, since
-only the agent has the options of all guests. In a pair, each daemon does so when it starts or reloads.
+reason, the copy is looked up in the default state directory. In a cluster the agent stores the copy after each change,
+since only the agent has the options of all guests. In a pair, each daemon does so when it starts or reloads.
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ from checkpointd.util.problem import Problem
 
 
 def read_valid(file: Path | None = None, guests: Mapping[str, Mapping[str, str]] | None = None) -> str:
-    """Return the text of `file`, by default of paths.config_file(). Raises UsageError unless it is valid for every
-    daemon without any flag, and agrees with the options of these `guests`, by their names.
+    """Validate the configuration `file`, by default paths.config_file(), and return its text.
+
+    Raises UsageError unless every daemon could start with the file and no flag, and the file is consistent with the
+    options of each guest in `guests`, which maps a guest's name to its options.
     """
     file, errors = file or paths.config_file(), options.OptionErrors()
     text = options.read_text(file, errors) if file else ""
@@ -51,7 +53,7 @@ def read_valid(file: Path | None = None, guests: Mapping[str, Mapping[str, str]]
 
 
 def problem_of(error: UsageError, file: Path | None) -> Problem:
-    """Return the warning for an error from read_valid()."""
+    """Return the `config-invalid` warning for an `error` that read_valid() has raised for the configuration `file`."""
     faults = "; ".join(line.strip() for line in str(error).splitlines()[1:])
     faults = faults.replace(f"{_named(file)}: ", "").replace(f"{_named(file)}:", "line ")
     effect = "Recoveries use its last valid version" if _last_valid(file) is not None else "No daemon can start with it"
@@ -68,7 +70,7 @@ def _copy(file: Path | None, state_dir: Path) -> Path:
 
 
 def store(file: Path | None, text: str, state_dir: Path) -> None:
-    """Keep a result of read_valid() as the last valid copy. Raises StateError."""
+    """Store a result of read_valid() as the last valid copy of the configuration `file`. Raises StateError."""
     if _named(file) == Path(os.devnull):
         return
     # The daemons that an agent starts have its `state_dir` as their default.
@@ -96,7 +98,9 @@ def load(
     environ: Mapping[str, str] = os.environ,
     overrides: Mapping[str, str] | None = None,
 ) -> OptionsT:
-    """Like options.load(), but raises its UsageError only if the last valid copy does not help either."""
+    """Parse the options of a role, as options.load() does. If that fails with the configuration file, use the file's
+    last valid copy. Raises the original UsageError if there is no copy, or if it fails too.
+    """
     file = options.file_of(args, environ)
     try:
         return options.load(role, args, environ, overrides, read_valid(file) if file else None)
@@ -108,7 +112,11 @@ def load(
 
 
 def configured(key: str, file: Path | None = None) -> dict[str, Any]:
-    """Return paths.values_of() `key`. Raises UsageError if the file may have it, but is not TOML and has no copy."""
+    """Return the value of `key` in each table of the configuration file that has it, by the table's name.
+
+    If the file is invalid, its last valid copy is used, or else the file as it is. Raises UsageError if there is no
+    copy, and the file is unreadable, or contains `key` and is not TOML.
+    """
     if (file := file or paths.config_file()) is None:
         return {}
     try:
@@ -148,7 +156,7 @@ def timeout_factor() -> int:
 
 
 def tolerant_timeout_factor() -> int:
-    """Return timeout_factor(), or 1 without any valid configuration: `status` must work even then."""
+    """Return this host's timeout-factor, or 1 if there is no valid configuration: `status` must work even then."""
     try:
         return timeout_factor()
     except UsageError:

@@ -100,7 +100,7 @@ class HealthServer(Closing):
         return self
 
     def answer(self, url: str) -> _Response:
-        """Return the response to a GET."""
+        """Return the status, content type and body of the response to a GET of `url`."""
         try:
             path = urlsplit(url).path
         except ValueError:
@@ -111,7 +111,7 @@ class HealthServer(Closing):
 
 
 class _Page:
-    """Computes a response at a limited rate, and otherwise repeats the last one. Thread-safe."""
+    """One page, such as /metrics, which is recomputed at a limited rate and otherwise cached. Thread-safe."""
 
     def __init__(self, compute: Callable[[], _Response]) -> None:
         self._compute, self._lock = compute, threading.Lock()
@@ -123,7 +123,7 @@ class _Page:
             now = time.monotonic()
             if self._last is None or now >= self._due:
                 self._last = self._refresh(path)
-                # Its duration is added, so that slow computations cannot follow each other without a pause.
+                # The time just spent is added, so that slow computations cannot follow each other without a pause.
                 self._due = max(self._due, now - BURST * REFRESH) + REFRESH + (time.monotonic() - now)
             return self._last
 
@@ -172,7 +172,7 @@ class _Server(socketserver.ThreadingTCPServer):  # http.server's subclass querie
         family, _, _, _, address = socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST)[0]
         self.address_family = family
         self._stopped = Wake()
-        super().__init__(address, _Handler)  # type: ignore[arg-type] # IPv6 has more
+        super().__init__(address, _Handler)  # type: ignore[arg-type] # an IPv6 address has four fields
         self._filter = PortFilter([self.socket])
 
     def serve(self) -> None:

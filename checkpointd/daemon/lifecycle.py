@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class StopRequest:
-    """A shutdown request. It stops the current engine and any that starts later."""
+    """Passes a request to shut down to the current engine, and to any engine that starts later."""
 
     def __init__(self) -> None:
         self.requested = False

@@ -102,14 +102,14 @@ class LogWriter(QueueHandler):
         """Flush the queue within CLOSE_TIMEOUT, and stop the thread. Idempotent."""
         if not self._closing.is_set():
             self._closing.set()
-            with suppress(queue.Full):  # a full queue: the thread is awake, or stuck
+            with suppress(queue.Full):  # with a full queue, the thread needs no wake-up
                 self._queue.put_nowait(None)
             self._thread.join(CLOSE_TIMEOUT)
         super().close()
 
 
 def set_level(level: str) -> None:
-    """`level`: --log-level."""
+    """Set the minimum level of all of checkpointd's loggers. `level` is a value of --log-level, such as `info`."""
     logging.getLogger("checkpointd").setLevel(level.upper())
 
 

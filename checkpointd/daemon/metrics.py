@@ -60,7 +60,7 @@ MetricT = TypeVar("MetricT", Counter, Gauge)
 
 
 class LabelledRegistry(CollectorRegistry):
-    """Adds to every sample the labels that `labelled` returns.
+    """A registry that replaces each sample's labels by the result of `labelled`, which adds the identifying ones.
 
     Gauges with the value NEVER are omitted, because 0 would read as 1970. So are the `_created` samples of counters,
     which Prometheus does not use.
@@ -81,7 +81,7 @@ class LabelledRegistry(CollectorRegistry):
 
 
 class ExternalCounter:
-    """Copies an external total to a counter. A decrease means that the total was reset to 0."""
+    """Keeps a counter in step with a total that is counted elsewhere. A decrease of the total means a reset to 0."""
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter
@@ -126,7 +126,7 @@ class Metrics:
         )
 
     def follow_logs(self, lost: Callable[[], int]) -> None:
-        """Call `lost` at each scrape for the number of dropped log records."""
+        """Register the function that each scrape calls for the number of dropped log records."""
         self._logs_lost.set_function(lost)
 
     def text(self) -> str:
@@ -164,7 +164,9 @@ class GuestMetrics(Metrics, Generic[Status]):
         )
 
     def follow_snapshot(self, read: Callable[[], StatusSnapshot[Status] | None]) -> None:
-        """Call `read` once at each scrape. None stands for a guest in the first state."""
+        """Register the function that each scrape calls once for the guest's snapshot. While `read` returns None, the
+        guest is reported in its role's initial state.
+        """
         self._read_snapshot = read
 
     def collect(self) -> Iterator[Metric]:
@@ -215,7 +217,7 @@ class GuestMetrics(Metrics, Generic[Status]):
         yield from self._collect_status(status)
 
     def _collect_status(self, status: Status | None) -> Iterator[Metric]:
-        """Yield the series of one role."""
+        """Yield the series that only this role derives from the guest's `status`, which is None at first."""
         raise NotImplementedError
 
     def committed(self, nanoseconds: int) -> None:
@@ -481,14 +483,14 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._mapped.set(stats.mapped_bytes)
 
     def released(self, nanoseconds: int) -> None:
-        """Count an epoch's output that was released `nanoseconds` after it was closed."""
+        """Record that an epoch's buffered output was released `nanoseconds` after the end of that epoch."""
         self._delay.observe(nanoseconds / NS)
 
     def max_output_delay(self, nanoseconds: int) -> None:
         self._max_delay.set(nanoseconds / NS)
 
     def output(self, stats: OutputStats, dropped: Mapping[str, int]) -> None:
-        """Record the content of the output buffer, and the total of dropped packets for each interface."""
+        """Record the statistics of the output buffer, and the total of dropped packets for each interface."""
         self._waited.set(stats.waited_ns / NS)
         self._buffered_bytes.set(stats.buffered_bytes)
         self._buffer_limit.set(stats.limit_bytes)
@@ -634,7 +636,7 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
         self._epochs["discarded"].inc()
 
     def delta_rejected(self) -> None:
-        """Count a part that was rejected because its delta base did not match."""
+        """Count a part that was rejected because the replica lacks the data on which one of its deltas is based."""
         self._delta_rejected.inc()
 
     def audited(self, pages: int, mismatches: int) -> None:
@@ -642,7 +644,7 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
         self._mismatches.inc(mismatches)
 
     def follow_split_brain(self, unresolved: Callable[[], bool]) -> None:
-        """Call `unresolved` at each scrape. It returns whether the guest's record has a split brain."""
+        """Register the function that each scrape calls to check whether the guest's record has a split brain."""
         self._split_brain.set_function(unresolved)
 
     def failover(self, reason: str, nanoseconds: int | None = None) -> None:

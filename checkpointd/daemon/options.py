@@ -39,7 +39,7 @@ NON_OPTIONS = (
     *("DRILL_UUID", "DRILL_GUEST", "DRILL_DOMID", "DRILL_ADDRESS"),
     *("EVENT_ROLE", "EVENT_STATE", "EVENT_CODE", "EVENT_GUEST", "EVENT_TEXT"),
 )
-OVERRIDES = "overrides"  # CHECKPOINTD_OVERRIDES: those with which the agent starts a primary, as a JSON object
+OVERRIDES = "overrides"  # CHECKPOINTD_OVERRIDES: the overrides that the agent gives a new primary, as a JSON object
 TEST_PREFIXES = ("LAB_", "CAMPAIGN_")
 TABLES = ("primary", "secondary", "agent")  # of the file; each role reads its own table
 POSITIONAL = "guest"  # the field that is given without a flag
@@ -132,8 +132,8 @@ Number = TypeVar("Number", int, float)
 def setting(
     kind: ValueType, default: str | Callable[[], Any], text: str, *, advanced: bool = False, reloadable: bool = False
 ) -> Any:
-    """Return the dataclass field of an option. `default`: as an operator would type it (empty: None), or a function
-    that returns the value. For the keywords, see Setting.
+    """Return the dataclass field of an option, with `text` as its help. `default` is text as an operator would type it
+    (empty for None), or a function that returns the value. For the keywords, see Setting.
     """
     if callable(default):
         row = Setting(kind, text, str(default()), advanced=advanced, reloadable=reloadable)
@@ -151,7 +151,7 @@ def _bounded(low: Number, high: Number, show: Callable[[Number], str], value: Nu
 
 
 def duration(low: str, high: str) -> ValueType:
-    """A duration from `low` to `high`, such as 100ms. Parses to integer nanoseconds."""
+    """Return the option type for a duration from `low` to `high`, such as 100ms. It parses to integer nanoseconds."""
     least, most = parse_duration(low), parse_duration(high)
     return ValueType(
         "TIME",
@@ -162,7 +162,7 @@ def duration(low: str, high: str) -> ValueType:
 
 
 def percentage(low: float, high: float) -> ValueType:
-    """A percentage from `low` to `high`, such as 5%. Parses to a fraction: 0.05."""
+    """Return the option type for a percentage from `low` to `high`, such as 5%. It parses to a fraction: 0.05."""
 
     def parse(text: str) -> float:
         if not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,6})?%", text):
@@ -173,7 +173,7 @@ def percentage(low: float, high: float) -> ValueType:
 
 
 def size(low: str, high: str) -> ValueType:
-    """A size from `low` to `high`, such as 64KiB. Parses to integer bytes."""
+    """Return the option type for a size from `low` to `high`, such as 64KiB. It parses to integer bytes."""
     least, most = parse_size(low), parse_size(high)
     return ValueType(
         "SIZE",
@@ -202,7 +202,7 @@ def choice(*names: str) -> ValueType:
 
 
 def switch() -> ValueType:
-    """A boolean: ``--option`` or ``--option=no``; in a file, true or false."""
+    """Return the option type for a boolean: ``--option`` or ``--option=no``; in a file, true or false."""
     words = {"yes": True, "true": True, "1": True, "no": False, "false": False, "0": False}
 
     def parse(text: str) -> bool:
@@ -214,7 +214,7 @@ def switch() -> ValueType:
 
 
 def unicast_address() -> ValueType:
-    """The IP address of another machine, without a zone. Parses to its canonical form."""
+    """Return the option type for another machine's IP address, without an IPv6 zone. It parses to canonical form."""
 
     def parse(text: str) -> str:
         with suppress(ValueError):
@@ -236,9 +236,9 @@ def text_value(metavar: str, pattern: str, meaning: str) -> ValueType:
 
 
 def command() -> ValueType:
-    """A command line, split into a tuple as by a shell. Variables and patterns are not expanded.
+    """Return the option type for a command line, which is split into a tuple as by a shell, but without expansions.
 
-    Errors do not repeat it: it may have a password, and `status` shows them on every host.
+    Error messages do not repeat the value: it may have a password, and `status` shows them on every host.
     """
 
     def parse(text: str) -> tuple[str, ...]:
@@ -254,7 +254,7 @@ def command() -> ValueType:
 
 
 def storage_list() -> ValueType:
-    """Absolute paths and paths.ALL_GROUPS, split into a tuple as by a shell."""
+    """Return the option type for a list of absolute paths and the word `lvm`, split into a tuple as by a shell."""
 
     def parse(text: str) -> tuple[str, ...]:
         entries: tuple[str, ...] = command().parse(text)
@@ -308,7 +308,9 @@ def ip_host(text: str) -> str:
 
 
 def address_hint(flag: str, text: str) -> str:
-    """Return the remedy for a HostNameError in the value of a flag. Blocks while it queries the name server."""
+    """Return the hint for a flag whose value `text` has a host name: if possible, the same flag with the name resolved
+    to an IP address. Blocks while it queries the name server.
+    """
     host = r"(?:^|(?<=,))(\s*(?:\w+://)?)([\w.-]+)(?=(?::\w+){0,2}/?\s*(?:,|$))"  # before any ports
     with suppress(OSError, UnicodeError):
         corrected = re.sub(host, lambda match: match[1] + socket.gethostbyname(match[2]), text)
@@ -318,7 +320,7 @@ def address_hint(flag: str, text: str) -> str:
 
 
 def hosts() -> ValueType:
-    """See parse_hosts()."""
+    """Return the option type for comma-separated IP addresses. It parses to a tuple, with parse_hosts()."""
     return ValueType("IP[,...]", parse_hosts)
 
 
@@ -371,7 +373,9 @@ def endpoint(control_port: int, bulk_port: int) -> ValueType:
 
 
 def address(*, auto: bool) -> ValueType:
-    """A listen address, HOST:PORT. Port 0 lets the kernel choose. `auto`: also accept HOST:auto."""
+    """Return the option type for a listen address, HOST:PORT. With port 0, the kernel chooses one. If `auto` is set,
+    HOST:auto is accepted too.
+    """
 
     def parse(text: str) -> ListenAddress:
         host, ports = _split_address(text)
@@ -529,7 +533,9 @@ def file_of(args: argparse.Namespace, environ: Mapping[str, str] = os.environ) -
 def parse(
     cls: type[OptionsT], file: Path | None, content: str, others: Sequence[OptionValue], errors: OptionErrors
 ) -> OptionsT:
-    """Return the options in a file's `content` and in `others`, without the invalid ones. Adds to `errors`."""
+    """Parse a role's options from the `content` of its configuration file and from `others`, which override the file.
+    Invalid values are skipped. They and any contradictions are added to `errors`.
+    """
     table = rows(cls)
     in_file, devices = _parse_file(file or paths.CONFIG_FILE, content, cls, errors)
     values: dict[str, Any] = {"fence_devices": devices} if "fence_devices" in cls.__dataclass_fields__ else {}
@@ -548,14 +554,16 @@ def parse(
 
 
 def check_consistent(options: Options) -> None:
-    """Raise one UsageError for the contradictions between these options."""
+    """Check that the options do not contradict each other. Raises one UsageError that lists all contradictions."""
     errors = OptionErrors()
     errors.add_contradictions(options)
     errors.raise_if_any()
 
 
 def initial_overrides(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return the overrides with which this process was started. Raises UsageError."""
+    """Return the options that the agent has passed to this primary in $CHECKPOINTD_OVERRIDES, by name. Raises
+    UsageError if the variable is invalid.
+    """
     variable = ENVIRONMENT_PREFIX + OVERRIDES.upper()
     try:
         return codec.loads(dict[str, str], os.fsencode(environ.get(variable) or "{}"))
@@ -589,7 +597,9 @@ def read_text(path: Path, errors: OptionErrors) -> str:
 def _parse_file(
     path: Path, text: str, cls: type[Options], errors: OptionErrors
 ) -> tuple[list[OptionValue], tuple[FenceDevice, ...]]:
-    """Return the values of a role's table in a TOML file with the host's directories, and the fence devices."""
+    """Parse the text of a configuration file. Return the unparsed values of the role's options, including state-dir and
+    run-dir from any table, and the fence devices. Faults are added to `errors`.
+    """
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

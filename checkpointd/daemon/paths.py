@@ -35,7 +35,7 @@ def config_file(environ: Mapping[str, str] = os.environ) -> Path | None:
     try:
         os.close(os.open(CONFIG_FILE, os.O_RDONLY))
     except OSError as error:
-        # The reader reports any other error, such as a dangling link: the defaults include running without a fence.
+        # Any other error, such as a dangling link, is reported when the file is read: the defaults have no fence.
         if not os.path.lexists(CONFIG_FILE) or (isinstance(error, PermissionError) and os.geteuid() != 0):
             return None
     return CONFIG_FILE
@@ -47,8 +47,8 @@ def values_of(document: Mapping[str, Any], key: str) -> dict[str, Any]:
 
 
 def host_directory(key: str, values: Mapping[str, Any]) -> Path | None:
-    """Return the directory that the `values` of `key` specify, or None. Raises UsageError if a value is not a path or
-    the tables disagree.
+    """Return the one directory that the configuration file sets for `key`, such as `state-dir`, or None. `values` is
+    the result of values_of(). Raises UsageError if a value is not a path, or if the tables disagree.
     """
     if not all(isinstance(value, str) and value and "\0" not in value for value in values.values()):
         raise UsageError(f"{key} in the configuration file is not a path. Set it to a directory name in quotes.")
@@ -92,7 +92,7 @@ def default_run_dir() -> Path:
 
 
 def log_file(state_dir: Path, name: str) -> Path:
-    """Return the log of a process that the agent has started without systemd."""
+    """Return the path of the log file of a process that the agent has started without systemd."""
     return state_dir / "logs" / f"{name}.log"
 
 

@@ -1,7 +1,8 @@
-"""Marks the two phases of a host's poweroff. Its announcement lets the other hosts detect that the entire site powers
-off. Once it has begun, the agent shuts down the guests that have not moved.
+"""Records the two phases of a host's poweroff as marker files.
 
-The markers are in the run directory, so they need no quorum, and end with the host's boot.
+The poweroff is first *announced*, so that the other hosts can detect that the entire site powers off. Once it has
+*begun*, the agent shuts down the guests that have not moved. The markers are in the run directory, so they need no
+quorum, and a reboot removes them.
 """
 
 from __future__ import annotations
@@ -17,22 +18,22 @@ _BEGUN: Final = "poweroff"
 
 
 def announce(run_dir: Path) -> None:
-    """Create the first marker, and wake the agent. Raises StateError and OSError."""
+    """Record that this host is going to power off, and wake the agent. Raises StateError and OSError."""
     _mark(run_dir, _ANNOUNCED)
 
 
 def begin(run_dir: Path) -> None:
-    """Create the second marker, and wake the agent. Raises StateError and OSError."""
+    """Record that the poweroff has begun, so that the agent shuts the guests down. Raises StateError and OSError."""
     _mark(run_dir, _BEGUN)
 
 
 def is_announced(run_dir: Path) -> bool:
-    """Return whether announce() was called since the host booted."""
+    """Return whether this host has announced its poweroff since it booted."""
     return (run_dir / _ANNOUNCED).exists()
 
 
 def has_begun(run_dir: Path) -> bool:
-    """Return whether begin() was called since the host booted."""
+    """Return whether this host has begun its poweroff since it booted."""
     return (run_dir / _BEGUN).exists()
 
 

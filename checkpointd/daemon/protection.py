@@ -17,7 +17,7 @@ from checkpointd.util.problem import Problem
 
 Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, and why it is in that state
 
-# What each daemon learns from the other's heartbeats. The other's own status has the cause.
+# The problems that a daemon derives from its peer's heartbeats. The peer's own status has the cause.
 STANDBY_NOT_READY: Final = Problem(
     "standby-not-ready", "The standby has not confirmed that it could fail over.", "Run `checkpointd status` there."
 )
@@ -26,7 +26,7 @@ OWNER_NOT_READY: Final = Problem(
     "The owner has not confirmed that the guest serves and is protected.",
     "Run `checkpointd status` there.",
 )
-# The guest stays protected.
+# Only a note: the guest stays protected.
 STANDBY_SLOW: Final = Problem(
     "standby-slow",
     "The standby keeps acknowledging checkpoints late, which stalls the guest's clients.",
@@ -35,12 +35,14 @@ STANDBY_SLOW: Final = Problem(
 
 
 def worst(verdicts: Iterable[Verdict]) -> Verdict:
-    """Return the first verdict with the worst state, and preferably one with a reason."""
+    """Return the verdict with the worst state. Of several, return the first with a problem, or else the first."""
     return min(verdicts, key=lambda verdict: (list(GuestState).index(verdict[0]), verdict[1] is None))
 
 
 def combined_verdict(primary: Verdict, replica: Verdict) -> Verdict:
-    """Return the verdict of both daemons. What each reports of itself replaces what the other has learned of it."""
+    """Return the worse of the primary's and the secondary's verdicts on a guest. A verdict that only reports the peer
+    as not ready is ignored, because the peer's own verdict is available.
+    """
     indirect = STANDBY_NOT_READY.code, OWNER_NOT_READY.code
     direct = [each for each in (primary, replica) if not (each[1] and each[1].code in indirect)]
     return worst(direct or [(GuestState.PROTECTED, None)])

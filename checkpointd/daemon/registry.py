@@ -40,7 +40,7 @@ class DaemonEntry:
 
 
 class Registration(Closing):
-    """Registers this process until close()."""
+    """Adds this process to the host's list of running daemons, until close()."""
 
     def __init__(
         self,
@@ -81,8 +81,8 @@ class Registration(Closing):
 
 
 def running(run_dir: Path) -> list[DaemonEntry]:
-    """Return the running primaries and secondaries, sorted by role and id. Raises DaemonError if they cannot be
-    read.
+    """Return the running primaries and secondaries, sorted by role and id. Raises DaemonError if the list of daemons is
+    unreadable.
     """
     return [entry for entry in _running(run_dir) if entry.role != "agent"]
 
@@ -118,7 +118,7 @@ def _is_running(entry: DaemonEntry) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DaemonProcess:
-    """A daemon that elsewhere() has found by its command line, registered or not."""
+    """A daemon that was found in /proc by its command line, whether or not it is registered in the run directory."""
 
     role: str
     pid: int

@@ -1,6 +1,6 @@
 """Finds the runbook section for a state, a problem code, an alert or an exit code.
 
-Each section lists them in its first paragraph, which has no other text in backticks:
+A section lists these in its first paragraph, which has no other text in backticks:
 Symptoms: state `peer-lost`, `failed`; code `fence-failed`; alert `CheckpointdHostDown`; exit code 9, 14.
 `deploy/docs` writes the problem codes there, from util/problem_codes.py.
 """

@@ -1,6 +1,6 @@
 """The states of a guest in each role, and what they mean to an operator.
 
-They are public: the status, the metrics and the history contain them.
+The names of the states are public: the status, the metrics and the history contain them.
 """
 
 from enum import StrEnum
@@ -83,7 +83,7 @@ GUEST_STATES: Final[dict[RoleState, GuestState]] = {
     SecondaryState.FAILOVER_INTERRUPTED: GuestState.BLOCKED,
     SecondaryState.QUARANTINED: GuestState.UNKNOWN,
 }
-# The role's part in protecting the guest has ended, or has not started.
+# The states in which a role's part in protecting the guest has ended, or has not started.
 INACTIVE_STATES: Final[frozenset[RoleState]] = frozenset(
     {PrimaryState.STOPPED, SecondaryState.WAITING, SecondaryState.INVALIDATED, SecondaryState.ENDED}
 )

@@ -52,7 +52,7 @@ _FAILOVER_OBSTACLES: Final[frozenset[ProblemCode]] = frozenset(
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestStatus:
-    """A guest, in both roles."""
+    """The fields that a guest's status has on both the primary and the secondary."""
 
     uuid: str  # stable across reboots and failovers
     domain: str | None = None  # the guest's name
@@ -98,7 +98,11 @@ class GuestStatus:
 
     @property
     def fault(self) -> Problem | None:
-        """Why the verdict is not `protected`, if this role expects it to be. `/readyz` and the metrics use this."""
+        """Why the guest is not protected although it should be, or None. `/readyz` and the metrics use this.
+
+        In a replication state that normally protects the guest, this includes the faults of both hosts and of the peer.
+        In any other state it is `not_ready`.
+        """
         state, problem = self.verdict
         is_replicating = GUEST_STATES[self.state] is GuestState.PROTECTED
         return problem if is_replicating and state is not GuestState.PROTECTED else self.not_ready
@@ -108,7 +112,7 @@ class GuestStatus:
         raise NotImplementedError
 
     def _peer_verdict(self) -> Verdict | None:
-        """Return the verdict if the other daemon has not confirmed its part."""
+        """Return the guest's verdict if the peer has not confirmed that it is ready; None if it has."""
         raise NotImplementedError
 
     def _replication_verdict(self) -> Verdict:
@@ -125,7 +129,7 @@ class GuestStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScrubStatus:
-    """The online verification of the disks, in regions of 1 MiB."""
+    """The results of the scrub, which compares both hosts' disks in the background, in regions of 1 MiB."""
 
     compared: int = 0  # regions compared in the current pass
     differing: int = 0  # regions that differ, possibly because the guest changed a buffer during a write
@@ -136,7 +140,7 @@ class ScrubStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrimaryDiskStatus:
-    """The disks of a guest on its primary."""
+    """The size of a guest's disks, and the progress of their replication, as its primary reports them."""
 
     bytes: int  # total size of the disks
     out_of_sync_bytes: int = 0  # what remains to be resynced
@@ -151,10 +155,10 @@ class PrimaryDiskStatus:
 @serializable
 @dataclass(frozen=True, slots=True)
 class LearnerStatus:
-    """The copy of a guest's disks to its next standby."""
+    """The progress of copying a guest's disks to its learner, the host that is to become its standby."""
 
     host: str  # the ID of that host
-    term: int  # which the copy serves
+    term: int  # the guest's term in which the copy is made
     _: KW_ONLY
     caught_up: bool  # whether only the writes of the last seconds are missing
     failed: bool  # whether the copy has been aborted
@@ -165,10 +169,10 @@ class LearnerStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncStatus:
-    """A sync in progress, up to the end of its first pass over memory."""
+    """The progress of a running or queued sync, up to the end of its first pass over memory."""
 
     remaining_bytes: int  # of disks and memory, still to be compared or copied
-    bytes_per_s: int | None = None  # how fast that has decreased in the last 10 to 20 s
+    bytes_per_s: int | None = None  # how fast `remaining_bytes` has decreased in the last 10 to 20 s
     eta_ns: int | None = None  # the remaining time at that speed
     stalled_ns: int | None = None  # time since `remaining_bytes` fell to a new minimum; null before the first part
     rate_limit: int | None = None  # its share of `--sync-rate` in bytes per second; null if unlimited or queued
@@ -202,10 +206,10 @@ def queued_note(ahead: int, host: str) -> str:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ColoStatus:
-    """COLO mode of a guest on its primary. Counters start with the primary."""
+    """The state and the statistics of COLO mode, on a guest's primary. Counters start at 0 with each process."""
 
     mode: str = "remus"  # the mode in effect: `colo` or `remus`
-    reason: Problem | None = None  # why that is `remus`
+    reason: Problem | None = None  # why Remus is in effect
     retry_in_ns: int | None = None  # time until COLO is tried again; null unless it has fallen back
     fallbacks: int = 0  # how often it has fallen back to Remus
     released_by_comparison: int = 0  # packets released because the secondary VM produced the same output
@@ -214,7 +218,7 @@ class ColoStatus:
     checkpoint_interval_ns: int | None = None  # mean time between the recent checkpoints in COLO mode
     rollback_ns: int | None = None  # mean duration of the recent rollbacks of the secondary VM
     vm_lost_ns: int | None = None  # how long memory has been unprotected because the secondary VM died; else null
-    last_vm_lost_ns: int | None = None  # length of the last such window that has ended
+    last_vm_lost_ns: int | None = None  # how long it was unprotected after the previous loss of that VM
 
 
 @serializable
@@ -267,7 +271,7 @@ class ThrottleStatus:
 
     @property
     def note(self) -> str:
-        """The throttle and its cause, as sentences."""
+        """A description of the throttle and its cause, for an operator."""
         what = "its disks" if self.cause is ThrottleCause.DISKS else "memory"
         sync = " so that its sync completes" if self.cause is ThrottleCause.SYNC else ""
         limit = " --max-throttle prevents a sufficient throttle, so protection is at risk." if self.at_limit else ""
@@ -285,9 +289,9 @@ class ThrottleStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LightEpochStatus:
-    """The checkpoints of a virtio guest since its primary has started."""
+    """The counts of a virtio guest's light and full epochs since its primary has started."""
 
-    light: int = 0  # those that have not stopped its QEMU
+    light: int = 0  # checkpoints that have not stopped the guest's QEMU
     full: Mapping[str, int] = field(default_factory=dict)  # the others, by their cause
     audits: int = 0  # full ones that were compared with the prediction of a light one
     mismatches: int = 0  # failed audits; the first one ends light epochs for this QEMU
@@ -297,7 +301,7 @@ class LightEpochStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OptionsStatus:
-    """The options of a primary, by their names."""
+    """The options with which a primary runs, by their names, and the result of its last reload."""
 
     in_effect: Mapping[str, str] = field(default_factory=dict)  # the tuning options that differ from their defaults
     overrides: Mapping[str, str] = field(default_factory=dict)  # those given to `reload` or `protect`; empty: removed
@@ -308,7 +312,7 @@ class OptionsStatus:
 
     @property
     def flags(self) -> str:
-        """`in_effect`, for an operator."""
+        """The tuning options that differ from their defaults, formatted as command-line flags."""
         return " ".join(f"--{name}={text}" for name, text in self.in_effect.items()) or "the defaults"
 
     @property
@@ -326,19 +330,19 @@ class OptionsStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrimaryStatus(GuestStatus):
-    """A guest on its primary."""
+    """The status of a guest, as its primary reports it."""
 
     state: PrimaryState  # one of the primary's states
     role: Literal["primary"] = "primary"  # `primary`
     hypervisor: str = ""  # `xen` or `embedded`
-    unsafe: tuple[Problem, ...] = ()  # as in the daemon's object
+    unsafe: tuple[Problem, ...] = ()  # the options and conditions that make this primary unsafe
     epoch: int = 0  # the epoch in progress, which the next checkpoint ends
     interval_ns: int | None = None  # the checkpoint interval; without `--interval`, output ends it early
     links: tuple[LinkStatus, ...] = ()  # in order of preference; empty if the secondary has one address
     in_flight: int = 0  # parts of epochs that are not acknowledged yet
     early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger
     latency_ns: int | None = None  # mean wait of the packets released in the last 5 s; null if there were none
-    latency_limit: LatencyLimit | None = None  # what has mostly determined that wait; see the guide to operations
+    latency_limit: LatencyLimit | None = None  # what has mostly determined that wait
     overhead: float | None = None  # the pauses and the primary's CPU time of the last seconds, where 1 is one CPU
     overhead_limit: float | None = None  # its part of `--max-overhead`, given the other guests; null with `--interval`
     throttle: ThrottleStatus | None = None  # null unless the guest was throttled in the last seconds
@@ -391,7 +395,7 @@ class PrimaryStatus(GuestStatus):
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaDiskStatus:
-    """The disks of a guest on its secondary."""
+    """The state of a guest's replica disks, as its secondary reports it."""
 
     state: str  # `consistent`, `inconsistent`, `in-use` by a guest, or `unknown`
     epoch: int | None = None  # the epoch on stable storage
@@ -405,7 +409,7 @@ class ReplicaDiskStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SecondaryVmStatus:
-    """The secondary VM of a guest in COLO mode."""
+    """The status of a guest's secondary VM in COLO mode."""
 
     state: str  # `none`, `creating`, `rolling-back`, `comparing`, `diverged` or `failed`
     base: int | None = None  # the epoch of its last rollback
@@ -418,18 +422,18 @@ class SecondaryVmStatus:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaStatus(GuestStatus):
-    """A guest on its secondary."""
+    """The status of a guest, as its secondary reports it."""
 
     state: SecondaryState  # one of the secondary's states
     session: str | None = None  # identifies the primary's session
     handover: bool = False  # whether the primary has handed the guest over at the replica's epoch
-    syncs_ahead: int = 0  # the syncs to this secondary for which that of the guest waits
+    syncs_ahead: int = 0  # the number of syncs to this secondary that are queued before the guest's
     owner_ready: bool = False  # whether the primary's last heartbeat has confirmed that it protects the guest
     last_heartbeat_age_ns: int | None = None  # time since the last message from the primary
     stalls: int = 0  # how often the secondary itself stalled, and so could not measure the peer timeout
     link_down: bool = False  # whether the primary reports that one of several links has failed
     replica_bytes: int = 0  # size of the memory replica
-    reserved_bytes: int = 0  # the size to which it can grow; 0 without a session or replica
+    reserved_bytes: int = 0  # the size to which the memory replica can grow; 0 without a session or replica
     unverified: tuple[str, ...] = ()  # requirements of a failover that cannot be tested in advance
     fence_problem: Problem | None = None  # why fencing would fail
     suspect: Problem | None = None  # why the replica may be incorrect
@@ -442,7 +446,7 @@ class ReplicaStatus(GuestStatus):
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
     never_acked: bool = False  # whether this process has acknowledged no epoch of the guest, in any session
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null
-    last_drill: DrillResult | None = None  # the last one that has passed or failed on this host
+    last_drill: DrillResult | None = None  # the last drill that has passed or failed on this host
 
     @property
     def failed_drill(self) -> DrillResult | None:
@@ -460,7 +464,7 @@ class ReplicaStatus(GuestStatus):
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SecondaryStatus:
-    """A secondary with all its guests."""
+    """The status of a secondary daemon, and of all its guests."""
 
     role: Literal["secondary"] = "secondary"
     domains: tuple[ReplicaStatus, ...]

@@ -19,8 +19,8 @@ from checkpointd.util.problem import Problem
 Status = TypeVar("Status", bound=GuestStatus)
 
 NOT_EXPECTED: Final = INACTIVE_STATES | {PrimaryState.STOPPING}  # the guest is not expected to be protected
-OVERDUE_NS: Final = 1_000_000_000  # the driver of an older snapshot hangs; it publishes several times a second
-HUNG_NS: Final = 3_000_000_000  # beyond --peer-timeout, which is longer on slow hosts; then a snapshot proves nothing
+OVERDUE_NS: Final = 1_000_000_000  # an older snapshot suggests a hang: a driver publishes several times a second
+HUNG_NS: Final = 3_000_000_000  # a snapshot expires at this age plus --peer-timeout, which slow hosts raise
 HUNG: Final = Problem(
     "daemon-unresponsive",
     "The daemon's main loop hangs, or waits for a guest that does not suspend.",
@@ -29,18 +29,20 @@ HUNG: Final = Problem(
 
 
 class StatusSource(Protocol[Status]):
-    """What the reader of a snapshot calls on the driver that has published it. Thread-safe and non-blocking."""
+    """The methods of a driver that update its last snapshot for a reader. Thread-safe and non-blocking."""
 
     def add_measurements(self, status: Status, age_ns: int) -> Status:
-        """Return a `status` from `age_ns` ago with the current ages and statistics."""
+        """Return a copy of `status`, which was published `age_ns` ago, with the current ages and statistics."""
 
     def unpublished_problem(self) -> Problem | None:
-        """Return `not_ready` as of now, possibly in the middle of a transition."""
+        """Return why the guest is not protected at this moment, or None. Unlike the snapshot's `not_ready`, the result
+        may come from the middle of a transition.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusSnapshot(Generic[Status]):
-    """One guest between two events of its driver."""
+    """The status of one guest, as its driver has published it between two events."""
 
     status: Status
     alarms: int  # raised since this process started
@@ -52,13 +54,14 @@ class StatusSnapshot(Generic[Status]):
 
     @property
     def expires_ns(self) -> int:
-        """When a driver that has published nothing since cannot be protecting the guest."""
+        """The time, by its own clock, after which the driver counts as hung unless it has published again."""
         return self.published_ns + self.peer_timeout_ns + HUNG_NS
 
     def read(self, now_ns: int, alarms: int) -> Self:
-        """Return this snapshot with current measurements. `alarms`: the current total.
+        """Return a copy of this snapshot with current measurements. `alarms`: the current number of alarms raised.
 
-        A driver that hangs must not hide a problem, so an overdue snapshot gets the unpublished problem and alarms.
+        A driver that hangs must not hide a problem. So if the snapshot is overdue, the copy also has the driver's
+        current problem and `alarms`.
         """
         age_ns = now_ns - self.published_ns
         status = replace(
@@ -80,17 +83,19 @@ def is_protected(state: RoleState) -> bool | None:
 
 
 def protection_since(previous: StatusSnapshot[Status] | None, status: Status) -> float:
-    """Return the Unix time at which is_protected() last changed, for the snapshot that follows `previous`."""
+    """Return the Unix time since which the guest's replication state has counted as protected, unprotected or neither
+    (see is_protected()). `status` is about to be published, and `previous` is the snapshot before it.
+    """
     if previous and is_protected(previous.status.state) is is_protected(status.state):
         return previous.protection_since
     return status.since
 
 
 class ProtectionTimer:
-    """Dates the changes of a guest's protection for the metrics. Thread-safe.
+    """Tracks since when a guest has been protected or unprotected, for the metrics. Thread-safe.
 
-    Evidence expires without an event, and a driver that hangs publishes nothing. So a change that the replication state
-    does not explain is dated by the first scrape that finds it.
+    Evidence expires without an event, and a driver that hangs publishes nothing. So if the protection changes while the
+    replication state does not, the change gets the time of the first scrape that finds it.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:

@@ -11,11 +11,14 @@ from typing import Final
 
 from checkpointd.wire.messages import SyncGrant, SyncRequest
 
-EXPIRY_NS: Final = 5_000_000_000  # of a request or a grant; ten repetitions, because a capture delays them
+EXPIRY_NS: Final = 5_000_000_000  # lifetime of a request or a grant: ten repetitions, since a capture delays them
 
 
 def grant(uuid: str, requests: Mapping[str, SyncRequest], rate: int | None) -> SyncGrant:
-    """Return what the guest `uuid` may do. `requests`: by UUID, including its own. `rate`: the host's, in bytes/s."""
+    """Return for how many other syncs the sync of guest `uuid` must wait, and its share of the host's sync rate.
+
+    `requests`: of all syncs by UUID, including this one. `rate`: the host's limit in bytes/s; None: unlimited.
+    """
     ahead, blocking, active = {}, 0, 0
     for key, request in sorted(requests.items(), key=lambda item: (item[1].learner, item[1].remaining_bytes, item[0])):
         if request.remaining_bytes:
@@ -34,19 +37,19 @@ def rate_of(local: SyncGrant, remote: SyncGrant) -> int | None:
 
 
 class SyncQueue:
-    """The full syncs that a secondary receives. Only one thread may call request(). Times are ns."""
+    """A secondary's queue of the full syncs that it receives. Only one thread may call request(). Times are ns."""
 
     def __init__(self, rate: int | None) -> None:
         self.rate = rate  # bytes/s; None: unlimited
         self._entries: Mapping[str, tuple[SyncRequest, int]] = {}  # by UUID, with the time; replaced, never modified
 
     def request(self, uuid: str, request: SyncRequest, now: int) -> SyncGrant:
-        """Add, renew or remove a guest's entry, and return the reply."""
+        """Add or renew a guest's place in the queue, and return its grant. 0 remaining bytes remove the guest."""
         self._entries = {**self._current(now), uuid: (request, now)}
         return self.grant(uuid, now)
 
     def grant(self, uuid: str, now: int) -> SyncGrant:
-        """Return the reply that the guest's last request would get now."""
+        """Return the guest's current place in the queue and its share of the rate, without renewing its request."""
         return grant(uuid, {key: request for key, (request, _) in self._current(now).items()}, self.rate)
 
     def _current(self, now: int) -> dict[str, tuple[SyncRequest, int]]:

@@ -1,4 +1,4 @@
-"""Reports the service's state to systemd (sd_notify(3)), and queries the host's. No function here raises."""
+"""Reports this service's state to systemd (sd_notify(3)), and detects a poweroff of the host. No function raises."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def is_service() -> bool:
 
 
 def is_powering_off() -> bool:
-    """Return whether systemd is known to shut the host down and leave it off, unlike a reboot."""
+    """Return whether systemd is powering the host off or halting it. False during a reboot, or if the query fails."""
     command = "systemctl", "list-jobs", "--no-legend", "--full"
     environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     try:

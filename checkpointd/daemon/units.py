@@ -22,7 +22,7 @@ DURATION_UNITS = {
     "ns": NANOSECOND,
     "us": MICROSECOND,
     "µs": MICROSECOND,  # U+00B5, the micro sign
-    "μs": MICROSECOND,  # U+03BC, the Greek letter: keyboards give either
+    "μs": MICROSECOND,  # U+03BC, the Greek letter: keyboards produce either
     "ms": MILLISECOND,
     "s": SECOND,
     "m": MINUTE,

@@ -13,11 +13,13 @@ class Output(Protocol):
     """Where a command reports to the operator."""
 
     data: dict[str, Any]  # further fields for --json
-    dry_run: bool  # plan() ends the command
+    dry_run: bool  # whether plan() ends the command
     changed: bool  # the command sets this as soon as it has changed something
 
     def plan(self, change: str | None) -> None:
-        """Announce the first change, such as "drain alpha"; None: there is none. With --dry-run, the command ends."""
+        """Announce the command's first change before it is made, such as "drain alpha"; None: nothing needs to change.
+        With --dry-run, this call ends the command.
+        """
 
     def line(self, text: str) -> None:
         """Report a result."""
@@ -30,7 +32,7 @@ class Output(Protocol):
 
 
 class Deadline:
-    """A command's --timeout, in ns from now. None: no limit."""
+    """The time at which a command's --timeout expires. `timeout` is in ns from now; None: no limit."""
 
     def __init__(self, timeout: int | None) -> None:
         self._timeout, self._started = timeout, time.monotonic()
