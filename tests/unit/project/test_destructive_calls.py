@@ -85,7 +85,7 @@ REVIEWED = {
         "daemon.control": "rename unlink unlink",
         "daemon.crash_report": "open",
         "daemon.event_hook": "open rename unlink",
-        "daemon.failure": "write_bytes",
+        "daemon.failure": "put_volatile write_bytes",
         "daemon.history": "O_WRONLY rename",
         "daemon.host_config": "put",
         "daemon.registry": "rename unlink write_bytes",
