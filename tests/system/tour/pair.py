@@ -162,6 +162,15 @@ def pair_daemons_killed(site: Site) -> None:
 
 
 @step(after=pair_protect)
+def pair_failed_state(site: Site) -> None:
+    """The primary is killed, and no new one can write to the state directory. The guest fails over."""
+    site.a.run("mount --bind --read-only /var/lib/checkpointd /var/lib/checkpointd")
+    site.a.run(f"systemctl kill --signal KILL --kill-whom main {PRIMARY}")
+    site.served_by(site.b)
+    assert not site.a.is_on
+
+
+@step(after=pair_protect)
 def pair_helpers_killed(site: Site) -> None:
     """The NBD server and the supervisor are killed and stopped. Protection returns without an operator."""
 
