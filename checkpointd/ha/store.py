@@ -14,6 +14,7 @@ import fcntl
 import hashlib
 import logging
 import os
+import struct
 import time
 import uuid as uuids
 from collections.abc import Callable, Iterator
@@ -47,6 +48,10 @@ _SUFFIX: Final = ".json"
 # The disk files that begin with a version. The others are valid only with one of these, and may begin with guest data.
 _VERSIONED: Final = (".journal", ".sessions", ".changes")
 _EMBEDDED: Final = "embedded"  # folder of the state directory, with one host's state for each namespace
+# A daemon takes an open file description lock on a whole file (fcntl(2)). Unlike flock(2), such a lock can be tested
+# without taking it, so has_primary() never makes the start of a primary fail.
+_STRUCT_FLOCK: Final = struct.Struct("hhqqi4x")  # l_type, l_whence, l_start, l_len, l_pid
+_WRITE_LOCK: Final = _STRUCT_FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
 
 class DamagedRecordError(StateError):
@@ -271,7 +276,7 @@ class DaemonLock(Closing):
                 f"Cannot use {path.parent}: {error.strerror}. Make it writable, or choose another --state-dir."
             ) from error
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.fcntl(self._fd, fcntl.F_OFD_SETLK, _WRITE_LOCK)
         except BlockingIOError as error:
             holder = os.pread(self._fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
             os.close(self._fd)
@@ -293,16 +298,11 @@ class DaemonLock(Closing):
 def has_primary(state_dir: Path, uuid: str) -> bool:
     """Return whether a `checkpointd primary` for this guest is running."""
     try:
-        lock = os.open(_lock_path(state_dir, uuid), os.O_RDWR | os.O_CLOEXEC)
+        with open_fd(_lock_path(state_dir, uuid), os.O_RDONLY) as lock:
+            kind, *_ = _STRUCT_FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_OFD_GETLK, _WRITE_LOCK))
     except FileNotFoundError:
         return False
-    try:
-        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        os.close(lock)
-    return False
+    return bool(kind != fcntl.F_UNLCK)
 
 
 def _lock_path(state_dir: Path, uuid: str | None) -> Path:

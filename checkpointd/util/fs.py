@@ -88,7 +88,7 @@ def try_lock(fd: int, mode: int = fcntl.LOCK_EX) -> bool:
 
 
 def lock_failed(path: Path, error: OSError) -> StateError:
-    """Return the error for a flock(2) that has failed although no other process holds the lock."""
+    """Return the error for a lock that could not be taken although no other process holds it."""
     return StateError(f"Cannot lock {path}: {error.strerror}. Use a directory on a file system that supports locks.")
 
 

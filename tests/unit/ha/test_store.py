@@ -306,6 +306,21 @@ def test_daemon_lock_excludes_second_holder(tmp_path: Path, uuid: str | None) ->
     DaemonLock(tmp_path, uuid).close()
 
 
+def test_daemon_lock_during_has_primary_is_granted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    DaemonLock(tmp_path, UUID).close()
+    started = []
+
+    def start_before_close(fd: int) -> None:
+        monkeypatch.undo()
+        started.append(DaemonLock(tmp_path, UUID))
+        os.close(fd)
+
+    monkeypatch.setattr(os, "close", start_before_close)
+    assert not has_primary(tmp_path, UUID)
+    with started.pop():
+        assert has_primary(tmp_path, UUID)
+
+
 def test_daemon_lock_full_disk_still_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     with closing(DaemonLock(tmp_path)), pytest.raises(StateError, match="in use"):

@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -25,5 +25,6 @@ LOCKS: dict[str, Callable[[Path], object]] = {
 @pytest.mark.parametrize("name", LOCKS)
 def test_lock_without_file_system_support_reports_the_cause(tmp_path: Path, name: str) -> None:
     cause = os.strerror(errno.ENOLCK)
-    with patch("fcntl.flock", side_effect=OSError(errno.ENOLCK, cause)), pytest.raises(StateError, match=cause):
+    refuse = Mock(side_effect=OSError(errno.ENOLCK, cause))
+    with patch.multiple("fcntl", flock=refuse, fcntl=refuse), pytest.raises(StateError, match=cause):
         LOCKS[name](tmp_path)
