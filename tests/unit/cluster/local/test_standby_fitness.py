@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -58,6 +59,20 @@ def test_hung_volume_is_refused_and_blocks_no_other_guest(local: LocalHost, monk
     finally:
         repaired.set()
     until(lambda: refusal(local) is None, "the admission after the repair")
+
+
+def test_wait_for_a_hung_volume_delays_no_other_guest(local: LocalHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    repaired = threading.Event()
+    read = Mock(side_effect=lambda *_: repaired.wait())
+    monkeypatch.setattr(write_evidence, "sample", read)
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            waiting = pool.submit(refusal, local)
+            until(lambda: read.called, "the read of the hung volume")
+            assert refusal(local, replace(INFO, uuid=OTHER)) is None
+        finally:
+            repaired.set()
+        assert waiting.result() is None  # its timeout has not expired
 
 
 def test_missing_bridge_is_refused(local: LocalHost, monkeypatch: pytest.MonkeyPatch) -> None:
