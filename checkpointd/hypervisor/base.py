@@ -94,8 +94,8 @@ class UnsafeOptions:
 
     @classmethod
     def of_host(cls, options: SecondaryOptions) -> UnsafeOptions:
-        """Return the options of a process that acts for other hosts, such as the agent. They have the secondary's allow
-        lists and its --unsafe-untested-xen, and accept neither unsafe disks nor unsafe output.
+        """Return the risks that the agent, or another process that acts for other hosts, accepts. The allow lists and
+        --unsafe-untested-xen come from `options`. Unsafe disks and unsafe output are never accepted.
         """
         lists = AllowLists(options.allow_guest_settings or (), options.storage_paths)
         return cls(disk=False, output=False, untested=options.unsafe_untested_xen, lists=lists)
@@ -177,7 +177,7 @@ class Disks(Protocol):
 
     @property
     def stable_writes(self) -> bool:
-        """Whether the disk and the write log get the same data even if the guest changes a buffer in flight."""
+        """Whether the volume and the write log get identical data even if the guest modifies it during the write."""
         ...
 
     @property
@@ -187,19 +187,19 @@ class Disks(Protocol):
 
     @property
     def trackers(self) -> Mapping[int, Tracker]:
-        """The persistent change tracker of each disk that has one, by index in DomainInfo.disks."""
+        """The change log and era map (Tracker) of each disk that has them, by index in DomainInfo.disks."""
         ...
 
     def watch(self) -> None:
         """Start to log every write of the guest. Call WriteLog.start() first. On return, all earlier, unlogged writes
-        have completed, so read() includes them, and the write log has marked their regions. A running copy() continues.
-        Raises HypervisorError.
+        have completed, so read() includes them, and the write log has marked their regions. A resync's copy()
+        continues. Raises HypervisorError.
         """
         ...
 
     def copy(self, regions: RegionSet) -> None:
-        """Start copying regions of a disk into the write log, without blocking; its `copy_left` reports the progress.
-        The guest may write concurrently. Raises HypervisorError.
+        """Start copying regions of a disk into the write log for a resync, without blocking. WriteLog.copy_left reports
+        the progress. The guest may write concurrently. Raises HypervisorError.
         """
         ...
 
@@ -222,8 +222,8 @@ class Disks(Protocol):
     def io_error(self) -> Problem | None:
         """Return an I/O error of one of the guest's volumes, or None. Never blocks. Raises HypervisorError.
 
-        If `retries_errors` is false, the guest may have received the error. Every error before this call is then
-        reported, except during a resync. It is reported until WriteLog.clear_failed(), even to a later engine.
+        If `retries_errors` is false, the guest may have received the error. In that case no earlier error is missed,
+        except during a resync, and an error is returned until WriteLog.clear_failed(), even to a later engine.
         """
         ...
 
@@ -235,7 +235,7 @@ class Disks(Protocol):
 
 
 class SuspendState(Enum):
-    """The state of a guest that has acknowledged a suspend request, once the checkpoint has stopped waiting for it."""
+    """The outcome of a suspend request that the guest has acknowledged, but that a checkpoint no longer waits for."""
 
     RUNNING = auto()  # it has refused the request, or there is none
     PENDING = auto()  # it is still trying to suspend, and its tasks may be frozen
@@ -243,8 +243,8 @@ class SuspendState(Enum):
 
 
 class Domain(Protocol):
-    """A guest with an attached engine. On close(), or if the engine dies, the guest's host drops all mappings, disables
-    the dirty log and resumes the guest if it is suspended. Output buffering stays as it was.
+    """A guest with an attached engine. On close(), or if the engine dies, the guest's memory is unmapped, its dirty log
+    is disabled, and it is resumed if it is suspended. Output buffering stays as it was.
     """
 
     @property
@@ -276,7 +276,7 @@ class Domain(Protocol):
 
     @property
     def unlogged(self) -> frozenset[int]:
-        """Pfns that host processes also write to. The dirty log misses those writes."""
+        """The pfns that processes of the host also write to. The dirty log misses those writes."""
         ...
 
     @property
@@ -287,7 +287,7 @@ class Domain(Protocol):
         ...
 
     def static_records(self) -> bytes:
-        """Return the start of the guest's stream: image header, domain header, static records and STATIC_DATA_END."""
+        """Return the start of the guest's libxc migration stream: its headers and records up to STATIC_DATA_END."""
         ...
 
     def enable_dirty_log(self) -> None:
@@ -299,7 +299,9 @@ class Domain(Protocol):
         ...
 
     def suspend_state(self) -> SuspendState:
-        """Return the state of the last suspend request, which may be a dead engine's. Does not block."""
+        """Return whether the guest is running, still suspending or suspended after the last suspend request, even one
+        from a dead engine. Does not block.
+        """
         ...
 
     def suspends_itself(self) -> bool:
@@ -312,8 +314,8 @@ class Domain(Protocol):
         ...
 
     def device_model_evidence(self) -> Evidence:
-        """Return the fitness of the guest's device model. It is failed once ended() has detected the loss of the device
-        model; `problem` is then set too, and no further epoch is captured. Thread-safe; never blocks.
+        """Return whether the guest's device model works, for this host's fitness. Once ended() has detected its loss,
+        the result is negative, `problem` is set, and no further epoch is captured. Thread-safe; never blocks.
         """
         ...
 
@@ -350,7 +352,7 @@ class Domain(Protocol):
 
     @property
     def problem(self) -> Problem | None:
-        """Why the running guest can no longer be protected."""
+        """Why the running guest can no longer be protected, or None if it still can."""
         ...
 
     def fileno(self) -> int:
@@ -406,7 +408,9 @@ class Backend(Protocol):
         ...
 
     def recover(self, run_dir: Path, guest: str, output: Output, *, force: bool) -> None:
-        """Undo a dead engine's changes to a guest, such as a suspend, and report each step (`checkpointd recover`)."""
+        """Undo a dead engine's changes to a guest, such as a suspend, and report each step to `output`. `force`: kill a
+        running engine first, or resume the guest without evidence that an engine has suspended it.
+        """
         ...
 
 
@@ -493,7 +497,7 @@ class Hypervisor(Protocol):
         ...
 
     def check_colo(self, info: DomainInfo) -> Problem | None:
-        """Return why the guest cannot be protected in COLO mode. `info`: from find() on any host. Performs no I/O."""
+        """Return why a guest, as described by find() on any host, cannot use COLO; None if it can. Performs no I/O."""
         ...
 
     def attach(self, domid: int, *, output_limit: int | None = None) -> Domain:
@@ -501,7 +505,7 @@ class Hypervisor(Protocol):
         attached), HypervisorError.
 
         `output_limit`: size of the output buffer in bytes. With None, this engine neither buffers output nor replicates
-        disks, but accepts the same disks. The embedded backend does both in the guest's host, and ignores the limit.
+        disks, but the requirements for the guest's disks are the same. The embedded backend ignores it.
         """
         ...
 
@@ -570,7 +574,7 @@ class Hypervisor(Protocol):
     def plan_conversion(
         self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
     ) -> Conversion:
-        """Return what `protect --restart` would change. Changes nothing. Raises as redefine() does.
+        """Return the changes that `protect --restart` would make to a guest. Raises a CheckpointdError if it cannot.
 
         `info`: from with_requirements(). `cpus`: the CPU policies of the other hosts. `restart`: the running domain
         cannot be protected as it is. `virtio`: also convert it to a virtio guest.
@@ -651,8 +655,8 @@ class Hypervisor(Protocol):
         ...
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
-        """Return a result of find() with what a standby must provide for the guest: its CPU policy (`cpu`) and its QEMU
-        version (`emulator`). attach() adds the same. May start a process. Raises HypervisorError.
+        """Return a copy of `info` that includes what a standby must provide for the guest: its CPU policy (`cpu`) and
+        QEMU version (`emulator`). Domain.info has them already. May start a process. Raises HypervisorError.
         """
         ...
 
@@ -661,14 +665,14 @@ class Hypervisor(Protocol):
         ...
 
     def emulator_version(self, config: str) -> str:
-        """Return the version of the QEMU that a guest would get here, such as "7.2.22"; "": there is none. `config`: as
-        for check_can_restore(). May start a process.
+        """Return the version of the QEMU that a guest would get here, such as "7.2.22"; "": there is none. `config`:
+        the guest's configuration as JSON (DomainInfo.restore_config). May start a process.
         """
         ...
 
     def check_can_restore(self, config: str) -> Problem | None:
-        """Check that this host can start the guest, as far as possible without a replica. `config`: see
-        DomainInfo.restore_config. Call require_allowed() first. Takes about a second; may block on file systems.
+        """Return why this host could not start a guest, or None, as far as can be tested without a replica. `config`:
+        its configuration as JSON. Call require_allowed() first. Takes about a second; may block on file systems.
         """
         ...
 
@@ -744,18 +748,18 @@ class ReplicaMemory(Protocol):
         ...
 
     def release(self, extent: int) -> None:
-        """Free a reserved extent without a populated page: the guest has ballooned it out, or its epoch was aborted.
-        Raises HypervisorError and OSError, after which the extent counts as released.
+        """Free the 2 MiB extent with this number, which must be reserved and have no populated page, as after
+        ballooning or an aborted epoch. Raises HypervisorError and OSError, after which it counts as released.
         """
         ...
 
     def is_destroyed(self) -> bool:
-        """Return whether an operator has destroyed the domain that has the pages. Raises HypervisorError."""
+        """Return whether an operator has destroyed the domain that holds this memory. Raises HypervisorError."""
         ...
 
     def leave(self) -> None:
-        """Make close() keep the pages, if possible, so that the next secondary process can reuse them
-        (adopt_orphans()). May block. Never raises.
+        """Make close() leave the replica's pages allocated, if possible, so that the next secondary process can reuse
+        them (adopt_orphans()). May block. Never raises.
         """
         ...
 
@@ -767,7 +771,7 @@ class ReplicaMemory(Protocol):
 
 
 class RetainedMemory(Protocol):
-    """The pages of a domain, which stay allocated after the domain is destroyed. Not thread-safe."""
+    """A reference that keeps a domain's pages allocated, so that a new replica can reuse them. Not thread-safe."""
 
     @property
     def size(self) -> int:
@@ -775,23 +779,23 @@ class RetainedMemory(Protocol):
         ...
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[Sequence[range]]:
-        """Move the pages into a new `memory` of `nr_pfns` pages, in steps, so that at most one extent is allocated in
-        both places. Never changes a domain that still exists. Each step yields the pfns that it has filled, as ranges
-        within one extent each. Those extents are then reserved, and their other pages are zero. The caller may stop
-        after any step.
+        """Move the retained pages into a new `memory` of `nr_pfns` pages, in steps, so that at most one extent is
+        allocated in both places. Never changes a domain that still exists. Each step yields the pfns that it has
+        filled, as ranges within one extent each. Those extents are then reserved, and their other pages are zero. The
+        caller may stop after any step.
 
         Raises HypervisorError and OSError, after which `memory` must be closed.
         """
         ...
 
     def is_destroyed(self) -> bool:
-        """Return whether an operator has destroyed the domain that has the pages. Always False for pages that were
-        retained in order to outlast their domain.
+        """Return whether an operator has destroyed the domain in which an earlier secondary process left these pages.
+        Always False for the result of Hypervisor.retain_memory(), whose domain is meant to be destroyed.
         """
         ...
 
     def leave(self) -> None:
-        """Make close() keep the pages, if possible, so that the next secondary process can reuse them."""
+        """Make close() leave the retained pages allocated, if possible, for reuse by the next secondary process."""
         ...
 
     def close(self) -> None:
@@ -826,7 +830,7 @@ class ReplicaView(Protocol):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the image is exactly one committed epoch: no commit is in progress, and none was interrupted."""
+        """Whether the replica is exactly one committed epoch: no commit is in progress, and none was interrupted."""
         ...
 
 
@@ -838,7 +842,7 @@ class SecondaryVm(Protocol):
     """COLO: a copy of the guest that runs on the secondary from a committed epoch, its *base* (docs/design/colo.md).
 
     It has separate memory, writes to a disk overlay, and has no access to the network before promote(). It does not
-    outlive this process unless promote() has stored SEALED: purge() destroys what a dead secondary has left.
+    outlive this process unless promote() has stored the failover phase SEALED. Restorer.purge() destroys any remains.
 
     rollback(), pause(), drain(), promote() and close() may block. They are called on other threads than the main one,
     and never at the same time. The other methods never block or raise, also during those calls. They are for the main
@@ -864,19 +868,19 @@ class SecondaryVm(Protocol):
 
     @property
     def ready(self) -> bool:
-        """Whether the VM's NICs have connected since the last rollback. Earlier input would be lost."""
+        """Whether the VM's NICs have connected since the last rollback. Input that is sent before then is lost."""
         ...
 
     def receive(self) -> list[tuple[int, bytes]]:
-        """Return the next output frames as (interface, data), in the format of FeedRecord. At most about 64."""
+        """Return up to about 64 network frames that the VM has sent, as (NIC number, data for parse())."""
         ...
 
     def send(self, interface: int, data: bytes) -> bool:
-        """Pass an input frame to the VM. Returns False if its queue is full: the caller retries later."""
+        """Pass a network frame to the VM's NIC number `interface`. Returns False if its queue is full: retry later."""
         ...
 
     def parse(self, data: bytes) -> Packet:
-        """Parse a frame of either VM for the comparator."""
+        """Parse a network frame that the primary VM or the secondary VM has sent, for the comparator."""
         ...
 
     def ended(self) -> str | None:
@@ -901,8 +905,8 @@ class SecondaryVm(Protocol):
         """Continue the drained VM as the guest: connect it to the network and to the volumes, into which the overlay
         has been merged. Returns the description of its domain. Raises HypervisorError; may be retried unless ended().
 
-        Stores the phase FINISHED in the failover log before the VM can run as the guest. If Restorer.resume() could
-        finish an interrupted promotion, stores SEALED before that.
+        Stores the phase FINISHED (the guest may have run) in the failover log before the VM can run as the guest. If
+        Restorer.resume() could finish an interrupted promotion, stores the phase SEALED before that.
         """
         ...
 
@@ -918,8 +922,8 @@ class Restorer(Protocol):
     """
 
     def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
-        """Prepare check_context() for the guest of a new session. Never blocks. Raises UnsupportedGuestError if
-        check_context() has rejected the same domain before.
+        """Prepare for a new session's check_context(), which tests that this host can load the guest's CPU state. Never
+        blocks. Raises UnsupportedGuestError if that test has rejected the same domain before.
         """
         ...
 
@@ -930,12 +934,12 @@ class Restorer(Protocol):
         ...
 
     def cancel_context_check(self) -> None:
-        """Free what start_context_check() has prepared. Never blocks or fails."""
+        """Free the resources that start_context_check() set up to test the guest's CPU state. Never blocks or fails."""
         ...
 
     def open_memory(self, info: DomainInfo, static_records: bytes) -> ReplicaMemory:
-        """Create the memory for a replica of `info.nr_pfns` pages, none of them reserved. Includes set_guest(). The
-        previous memory must be closed. Called once the guest's volumes are open. May block while a domain is built.
+        """Create the memory for a replica of `info.nr_pfns` pages, with none allocated yet, and store the guest's
+        description. Close any previous memory and open the guest's volumes first. May block while a domain is built.
         Raises NoSpaceError, HypervisorError and OSError, and then leaves nothing behind.
         """
         ...
@@ -948,12 +952,12 @@ class Restorer(Protocol):
         ...
 
     def prepare(self, replica: ReplicaView) -> Problem | None:
-        """Check that start() has what it needs, and begin any repair, such as replacing a domain that was destroyed or
-        that a closed secondary VM had displaced. Called about once a second while the memory is open, also before the
-        first commit, but not during a promotion. Acks wait for this call, so slow work needs another thread.
+        """Keep the replica ready for start(): begin any repair, such as building a new domain for its pages after the
+        old one was destroyed or replaced by a secondary VM. Called about once a second while the memory is open, also
+        before the first commit, but not during a promotion. Acks wait for this call, so slow work needs another thread.
 
-        Returns a problem only if the pages can no longer be trusted. The secondary then drops the replica. Other
-        failures are reported by problem().
+        Returns a problem only if the replica's pages can no longer be trusted. The secondary then drops the replica.
+        Other failures are reported by problem().
         """
         ...
 
@@ -981,9 +985,9 @@ class Restorer(Protocol):
         ...
 
     def resume(self, left: FailoverRecord) -> int:
-        """Finish a failover that an earlier secondary process started, and return the guest's domid. The failover's
-        term must already be stored. Raises NoCompleteCheckpointError unless a local domain is known to hold the
-        complete last acknowledged epoch, and HypervisorError if a replica would not help either. May be retried.
+        """Finish the failover `left` of an earlier secondary process, and return the guest's domid. The failover's term
+        must already be stored. Raises NoCompleteCheckpointError unless a local domain is known to hold the complete
+        last acknowledged epoch, and HypervisorError if starting from a replica would fail too. May be retried.
         """
         ...
 
@@ -994,7 +998,7 @@ class Restorer(Protocol):
 
     @property
     def is_preparing(self) -> bool:
-        """Whether the pages are being moved to a new domain, or are about to be, so that start() would be slow."""
+        """Whether the replica's pages are being moved to a new domain, or soon will be, which would delay start()."""
         ...
 
     def unverified(self, info: DomainInfo) -> list[str]:
@@ -1006,5 +1010,5 @@ class Restorer(Protocol):
         ...
 
     def purge(self, uuid: str) -> None:
-        """Destroy what a failed start or an earlier process has left of this guest. An open memory keeps its pages."""
+        """Destroy what a failed start or an earlier process has left of this guest, but not the open ReplicaMemory."""
         ...

@@ -30,7 +30,7 @@ class CopySpec:
 
 @dataclass(frozen=True, slots=True)
 class EpochState:
-    """One committed epoch, without the content of its pages and disks. The fields are those of ReplicaView."""
+    """The number, CPU state, device state and populated pfns of one committed epoch, from which a drill starts."""
 
     epoch: int
     context: bytes
@@ -66,7 +66,7 @@ class DrillCopy(Protocol):
         ...
 
     def start(self, state: EpochState) -> None:
-        """Free the written pages that are not in `state.populated`, load the state, and let the copy run."""
+        """Load CPU and device `state` into the drill's copy, free its pages outside `state.populated`, and run it."""
         ...
 
     def verify(self, timeout: float) -> str:

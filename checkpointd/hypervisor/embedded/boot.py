@@ -176,8 +176,8 @@ def run(guest: BootConfig) -> EndReason:
 
 
 def run_host(host: GuestHost, guest: BootConfig, started: Callable[[], None]) -> EndReason:
-    """Start the guest of an existing host, run it until it ends, and close the host. Calls `started` once the guest
-    runs. If the guest reboots, this process calls exec to boot it again with the configuration `guest`.
+    """Start the guest in `host`, run it, close `host`, and return why the guest has ended. Calls `started` once the
+    guest runs. If the guest reboots, this process calls exec to boot it again with the configuration `guest`.
     """
     info = host.info
     try:

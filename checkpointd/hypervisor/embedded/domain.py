@@ -67,7 +67,7 @@ def tracker_of(info: DomainInfo, era_file: Path, volume: Path) -> Tracker:
 
 
 class EmbeddedDisks:
-    """The disk of an embedded guest. The guest's host serves it (csrc/disk.h), and shares its write log."""
+    """The disk of an embedded guest. Its host process serves it (csrc/disk.h), and shares the write log."""
 
     stable_writes = True  # the guest leaves a request's page unchanged until it completes
     retries_errors = True
@@ -81,8 +81,8 @@ class EmbeddedDisks:
         wanted: int,
         file: int,
     ) -> None:
-        """Take ownership of the descriptors: the write log, its half-full eventfd, and the disk's file, which may be
-        larger than the disk. `send` sends a request to the guest's host. Raises NativeError.
+        """Take ownership of three descriptors: the write log (`memory`), the eventfd that signals when it is half full
+        (`wanted`), and the disk's `file`. `send` sends a request to the guest's host process. Raises NativeError.
         """
         self.trackers = {0: tracker}
         self._request = send
@@ -141,12 +141,12 @@ class EmbeddedDisks:
 class EmbeddedOutput:
     """The output buffer of an embedded guest. Any thread may call the methods until the domain is closed.
 
-    The packets are in the guest's host (csrc/nic.c). Each call updates the shared ring state and wakes the host.
+    The packets are in the guest's host process (csrc/nic.c). Each call updates shared memory and wakes that process.
     """
 
     def __init__(self, client: Any, send: Callable[[Message, Sequence[int]], Message]) -> None:
-        """Wrap the native `client` of an attached domain. `send` sends a request, with descriptors, to the guest's
-        host.
+        """Wrap `client`, the C handle of the engine's attachment to a guest. `send` sends a request, with descriptors,
+        to the guest's host process.
         """
         self._client = client
         self._request = send
@@ -224,8 +224,8 @@ class EmbeddedOutput:
 
 
 class EmbeddedDomain:
-    """An engine's attachment to an embedded guest, which lasts while the connection to the guest's host is open. Calls
-    must be serialised. Only the epoch loop may use the native table.
+    """An engine's attachment to an embedded guest, which lasts while the connection to the guest's host process is
+    open. Calls must be serialised. Only the epoch loop may use the C functions in `table`.
     """
 
     def __init__(self, info: DomainInfo) -> None:
@@ -319,9 +319,7 @@ class EmbeddedDomain:
         return []
 
     def mapping_limit(self, wanted: int | None) -> int:
-        """Return `wanted` bytes, or by default the size of the guest. The native code that maps the pages enforces the
-        limit of what one process can map.
-        """
+        """Return how many bytes of the guest's memory the engine may keep mapped: `wanted`, or all of it if None."""
         return max(self.info.nr_pfns, EXTENT_PAGES) * PAGE_SIZE if wanted is None else wanted
 
     @property
@@ -406,8 +404,8 @@ class EmbeddedDomain:
         self._call({"op": "unpause"})
 
     def close(self) -> None:
-        """Detach the engine. When this returns, the host has dropped the engine's mappings and the dirty log, unless
-        the host itself is gone.
+        """Detach the engine from the guest, and wait until the guest's host process, if it is still alive, has dropped
+        the engine's mappings and the dirty log.
         """
         if self._connection.fileno() < 0:
             return

@@ -70,8 +70,8 @@ class DomainDir:
 
     @classmethod
     def claim(cls, namespace: Path, domid: int) -> DomainDir:
-        """Claim the directory of `domid`, and remove a dead host's files except its input log. Raises DomainBusyError
-        if a running host has claimed it.
+        """Create and lock the runtime directory of `domid`, and remove the files of any earlier host process, except
+        its input log. Raises DomainBusyError if a running process has the lock.
         """
         paths.private(namespace)
         directory = paths.private(namespace / str(domid))
@@ -89,7 +89,7 @@ class DomainDir:
 
     @classmethod
     def claim_next(cls, namespace: Path, first: int) -> DomainDir:
-        """Claim the directory of the first free domid from `first`. Raises DomainBusyError if none is free."""
+        """Lock the runtime directory of the lowest free domid from `first`. Raises DomainBusyError if none is free."""
         for domid in range(first, DOMID_MAX + 1):
             with suppress(DomainBusyError):
                 return cls.claim(namespace, domid)
@@ -108,7 +108,7 @@ class DomainDir:
         return int(self.directory.name)
 
     def identity(self) -> HostIdentity:
-        """Return the identity of this process as the guest's host."""
+        """Return the identity by which other processes find and fence this process, which runs the guest."""
         return identify(control=str(self.control))
 
     def publish(self, info: DomainInfo) -> None:
@@ -132,7 +132,7 @@ class DomainDir:
         os.link(self.input_log, self.directory.parent / f"{uuid}.{time.time_ns()}.inputs")
 
     def close(self) -> None:
-        """Release the directory. The input log is kept."""
+        """Unlock the guest's runtime directory, and delete its socket and domain.json, but not its input log."""
         self.domain_json.unlink(missing_ok=True)
         self.control.unlink(missing_ok=True)
         for lock in self._locks:

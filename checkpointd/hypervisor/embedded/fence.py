@@ -110,7 +110,7 @@ class EmbeddedFence(Fence):
         self._here = False  # a closed fence must not report success
 
     def _gone(self, timeout: float) -> bool:
-        """Return whether the host's process has exited, reaped or not. Waits for the exit for `timeout` s at most."""
+        """Wait up to `timeout` s for the guest's host process to exit, and return whether it has, reaped or not."""
         if self._pidfd is None:
             return True
         poll = select.poll()
@@ -118,7 +118,7 @@ class EmbeddedFence(Fence):
         return bool(poll.poll(timeout * 1000))
 
     def _request(self, op: str, timeout: float) -> dict[str, Any] | Problem:
-        """Send a request to the host. Returns the reply, or the reason why there is none."""
+        """Send the request `op` to the guest's host process. Returns the reply, or the reason why there is none."""
         if not self._host.control:
             return Problem(
                 "no-control-socket",

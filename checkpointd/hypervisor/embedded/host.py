@@ -176,7 +176,7 @@ class GuestHost:
         return int(self._stats().ram_pages)
 
     def start(self, *, paused: bool = False) -> None:
-        """Open the control socket, start the guest, and publish it."""
+        """Open the control socket, start the guest, and write domain.json, by which other processes find it."""
         self._listener = protocol.listen(self.domain_dir.control)
         self._watch(self._listener, self._accept)
         self._watch_fd(self._pointer.done, self._on_guest_event)
@@ -364,7 +364,7 @@ class GuestHost:
         return ffi.addressof(self._pointer.disk)
 
     def _release_address(self) -> None:
-        """Free the guest's UDP address for its next host, which may be in the same network namespace."""
+        """Unbind the guest's UDP address, so that its next host process on this machine can bind it."""
         deadline = time.monotonic() + DRAIN_TIMEOUT
         while not self._isolated and self._stats().output.buffered_frames and time.monotonic() < deadline:
             time.sleep(DRAIN_POLL)
@@ -418,7 +418,7 @@ class GuestHost:
             )
 
     def _next_balloon(self) -> None:
-        """Submit the next balloon request, unless one is pending. Each is one step of the guest."""
+        """Pass the next queued balloon request to the guest, unless an earlier one is still in progress."""
         if self._balloon_client is None and self._balloon_queue:
             connection, inwards, pfns = self._balloon_queue[0]
             if lib.host_balloon(self._pointer, inwards, pfns, len(pfns)) == 0:

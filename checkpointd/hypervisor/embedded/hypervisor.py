@@ -271,11 +271,11 @@ class EmbeddedHypervisor:
         )
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        """Return True: domains() lists only guests that have been started, and never a copy."""
+        """Return True: every embedded domain is a runnable guest, because incoming copies are not domains."""
         return True
 
     def attach(self, domid: int, *, output_limit: int | None = None) -> EmbeddedDomain:
-        """Attach an engine. `output_limit` has no effect, because the guest's host buffers the output."""
+        """Attach to a guest as its engine. `output_limit` is ignored: the guest's own process buffers its output."""
         return EmbeddedDomain(self.find(domid=domid))
 
     def keep_shutdown_actions(self, uuid: str) -> None:
@@ -307,7 +307,7 @@ class EmbeddedHypervisor:
         return last is not None and self._without_domain(uuid, last).end in CRASHES
 
     def handle_shutdown(self, info: DomainInfo, reason: EndReason) -> None:
-        """Do nothing: the guest's host has cleaned up, and has restarted the guest after a reboot."""
+        """Do nothing: an embedded guest's own process cleans up after a shutdown, and restarts it after a reboot."""
 
     def destroy(self, info: DomainInfo) -> None:
         toolstack.destroy(info)
@@ -353,7 +353,7 @@ class EmbeddedHypervisor:
         return Conversion(info)
 
     def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
-        """Do nothing: plan_conversion() returns no changes."""
+        """Do nothing and return "": an embedded guest needs no conversion in order to be protected."""
         return ""
 
     def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
@@ -378,8 +378,8 @@ class EmbeddedHypervisor:
         """Destroy the guest, and delete the record of its end. A host process that hangs, or waits at the start gate,
         is killed. Raises HypervisorError if it survives.
 
-        A host that has already destroyed its guest is not killed. It only waits for its disk, so a kill would not end
-        it, and its last write would then count as another program's.
+        A process that has already destroyed its guest is left to finish its disk I/O, which a kill cannot interrupt. If
+        it were killed, its last write would look like a foreign modification of the volume.
         """
         hosts = {last.host} if (last := read_last_domains(self.namespace).get(uuid)) else set()
         for info in self.domains():
@@ -462,9 +462,9 @@ class EmbeddedHypervisor:
         return ""
 
     def check_can_restore(self, config: str) -> Problem | None:
-        """Check that this host could start the guest, by binding its address and starting a scratch guest. Callers that
-        arrive during such a start share the result of the next one, so that a secondary with many guests does not start
-        a process for each.
+        """Return why this host could not start the guest that `config` describes, or None. The test binds its address
+        and starts a scratch guest. Callers that arrive during such a start share the result of the next one, so that a
+        secondary with many guests does not start a process for each.
         """
         with suppress(codec.CodecError):  # there is no guest, or one of another hypervisor, which is reported as such
             if problem := incoming.check_can_bind(codec.loads(DomainInfo, config.encode()), self.namespace):
@@ -507,6 +507,6 @@ class EmbeddedHypervisor:
     def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> EmbeddedIncoming:
         """Start the process that is to run the guest `info` later, with the image `memory_fd` as its memory (pfn p at
         byte p * PAGE_SIZE, the file at least nr_pfns pages long). The image may change until the guest is started.
-        `state_dir`: for the start gate when the guest reboots; None: the default one.
+        `state_dir`: where the start gate finds the ownership records when the guest reboots; None: the default.
         """
         return EmbeddedIncoming(info, memory_fd, self.namespace, state_dir)

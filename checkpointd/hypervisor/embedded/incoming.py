@@ -52,7 +52,6 @@ SCRATCH_PAGES = 16  # the smallest guest
 
 
 def _command(config: Message) -> tuple[str, ...]:
-    """Return the command line that runs main() of this module with this argument."""
     return module_command("checkpointd.hypervisor.embedded.incoming", json.dumps(config))
 
 
@@ -166,8 +165,8 @@ class EmbeddedIncoming:
         return self._process.poll() is None
 
     def start(self, context: bytes, devices: bytes, populated: bytes, *, term: int = 0) -> DomainInfo:
-        """Start the guest and return its description. `context` and `devices` belong to the replica's epoch, and
-        `populated` is its bitmap of populated pages. On failure the process is killed.
+        """Start the guest in `term` in the waiting process, and return its description. `context`, `devices` and
+        `populated`: the replica's CPU state, device state and bitmap of populated pages. A failure kills the process.
         """
         try:
             if len(populated) != (self._nr_pfns + 63) // 64 * 8:
@@ -196,7 +195,9 @@ class EmbeddedIncoming:
 
 
 def check_memory(info: DomainInfo, context: GuestContext, memory_fd: int, populated: bytes) -> None:
-    """Raise HypervisorError unless the context and the RAM belong to this guest and to the same step."""
+    """Raise HypervisorError unless `context` belongs to the guest `info`, and was saved at the same point of its
+    execution as the RAM in `memory_fd`. `populated`: the bitmap of that RAM's populated pages.
+    """
     if (context.uuid, context.nr_pfns, context.program) != (info.uuid, info.nr_pfns, info.config["program"]):
         raise HypervisorError(
             f"The context belongs to another guest ({context}), not to {info.uuid}. The guest was not started. "
@@ -216,7 +217,7 @@ def check_memory(info: DomainInfo, context: GuestContext, memory_fd: int, popula
 
 
 def _claim(namespace: Path, domid: int) -> DomainDir:
-    """Claim the directory of the guest's previous domid, or of the next free one."""
+    """Lock and return the runtime directory of `domid`, or of the next free domid if that one is in use."""
     with suppress(DomainBusyError):
         return DomainDir.claim(namespace, domid)
     return DomainDir.claim_next(namespace, domid + 1)
@@ -284,8 +285,8 @@ def _run_check(namespace: Path) -> int:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Wait for the start request, then run the guest until it ends. The only argument describes the guest and its
-    image, as JSON. For check_can_start() it only runs the check.
+    """Wait for the secondary's request to start a guest from its replica, then run the guest until it ends. The only
+    argument is JSON that describes the guest and its memory, or that requests a trial start (check_can_start()).
     """
     for name in CODECS:
         codecs.lookup(name)

@@ -68,7 +68,7 @@ def arm(points: Mapping[str, int], pids: Mapping[str, int], add: Callable[[Any],
     """Arm the failpoints in C: pass each rule of CHECKPOINTD_FAULTS that names one of `points` to `add`, as a `struct
     fault_rule`. Raises UsageError for an invalid rule.
 
-    `pids`: the actions allowed at these points, each with its target pid (0 for "fail").
+    `points`: the C number of each failpoint, by name. `pids`: the pid that each allowed action signals (0 for "fail").
     """
     for rule in failpoints.armed():
         before = rule.after

@@ -109,7 +109,7 @@ def failure(error: Exception) -> Message:
 
 
 def raise_failure(reply: Message) -> None:
-    """Raise the exception that a reply from failure() describes. Does nothing for another reply."""
+    """If `reply` reports an error, raise it as the exception class that it names, by default HypervisorError."""
     if "error" in reply:
         raise _KINDS.get(reply.get("kind", ""), HypervisorError)(reply["error"])
 

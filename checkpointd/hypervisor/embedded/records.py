@@ -21,13 +21,13 @@ _CONTEXT = struct.Struct("<8sIIQQ16s64s")
 
 
 def static_records() -> bytes:
-    """Return the start of an embedded guest's stream (version 3): both headers and STATIC_DATA_END, 48 bytes."""
+    """Return the first 48 bytes of an embedded guest's libxc stream: image and domain header, and STATIC_DATA_END."""
     return _IMAGE_HEADER + _DOMAIN_HEADER + _STATIC_DATA_END
 
 
 @dataclass(frozen=True, slots=True)
 class GuestContext:
-    """The step, size, UUID and program of an embedded guest, as stored in an epoch's CPU context (tail records)."""
+    """An embedded guest's executed step count, size, UUID and program, as stored in an epoch's CPU context."""
 
     step: int
     nr_pfns: int

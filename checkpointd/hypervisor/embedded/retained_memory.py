@@ -15,8 +15,8 @@ from checkpointd.util.proc import ProcessWatch
 
 
 class RetainedFile:
-    """A reference to the memory file of an embedded guest. Implements RetainedMemory. The file is ordered by frame, not
-    by pfn, so a page that was ballooned out and in again is misplaced, and the next sync sends it again.
+    """A reference to the memory file of an embedded guest. Implements RetainedMemory. A replica reuses the file as it
+    is. A page that ballooning has moved to another offset then differs, and the next sync sends it again.
     """
 
     def __init__(self, info: DomainInfo) -> None:

@@ -80,9 +80,10 @@ class SecondaryGuest:
         os.lseek(self._input_log, 0, os.SEEK_SET)
 
     def execute(self, frame: bytes) -> bytes | None:
-        """Run the guest up to a forwarded step, and return that step's reply, if any. Raises HypervisorError.
+        """Repeat the primary VM's execution up to and including the step in `frame`, a record of the packet feed.
+        Returns the packet that the guest sends in that step, if any. Raises HypervisorError.
 
-        A step that follows a lost input is ignored. The VM then stays where it is until the next rollback.
+        If an earlier input was lost, the frame is ignored, and the VM makes no progress until the next rollback.
         """
         step, last_input, kind = _STEP.unpack_from(frame)
         current = lib.guest_step_number(self._machine)
@@ -123,8 +124,8 @@ class SecondaryGuest:
         return bytes(ffi.buffer(self._result.reply, self._result.reply_bytes))
 
     def _write_block(self, slot: int) -> bool:
-        """Write the request in this slot to the overlay, before the guest receives its completion. Until then the
-        request is in RAM, and a promoted guest reissues it. Returns False if the write has failed.
+        """Write the block in `slot` of the guest's queue of disk requests to the disk overlay, and return whether that
+        has succeeded. A guest that is promoted before it receives the completion reissues the request.
         """
         data: Any = ffi.new("void **")
         request = lib.guest_disk_request(self._machine, slot, data)
@@ -187,7 +188,7 @@ def _await_request(guest: SecondaryGuest, channel: socket.socket, frames: socket
 
 
 def discard_frames(frames: socket.socket) -> None:
-    """Discard the frames that are queued for this end of the VM's NIC."""
+    """Read and discard all network frames that are queued on `frames`, one end of the secondary VM's NIC."""
     with suppress(BlockingIOError, ConnectionError):
         while frames.recv(1, socket.MSG_DONTWAIT):
             pass

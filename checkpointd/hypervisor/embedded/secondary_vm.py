@@ -106,7 +106,7 @@ class EmbeddedSecondaryVm:
         self._channel.settimeout(incoming.START_TIMEOUT)
 
     def _socket_pair(self, theirs: ExitStack) -> tuple[socket.socket, int]:
-        """Return this process's socket, and the descriptor of the other end, which `theirs` closes."""
+        """Create a socket pair. Returns this process's end, and the descriptor of the VM's, which `theirs` closes."""
         pair = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in pair:
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, QUEUE_BYTES)
@@ -132,8 +132,8 @@ class EmbeddedSecondaryVm:
             rounds += 1
 
     def _finish_restore(self, replica: ReplicaView, stale: Bitmap) -> tuple[int, list[bytes]]:
-        """Copy the last stale pages, audit a sample, and drop the disk overlay. The caller holds the replica's lock.
-        Returns the epoch, and its context, device state and populated bitmap.
+        """Finish a rollback: copy the `stale` pages from the replica to the VM, audit a sample, and drop the disk
+        overlay. Returns the epoch, and its context, device state and populated bitmap. Needs `replica.lock`.
         """
         if not replica.is_complete or replica.epoch is None:
             raise StateError("Cannot roll the secondary VM back: the replica is not a complete epoch.")
@@ -221,7 +221,7 @@ class EmbeddedSecondaryVm:
         self.pause()
 
     def _pause(self) -> bytes:
-        """Pause the VM after its current step, which includes its disk write. Returns the bitmap of its dirty pages."""
+        """Pause the VM, wait for any disk write in progress, and return the bitmap of its dirty pages."""
         self._send({"op": "pause"})
         if self._overlay is not None:
             self._overlay.unblock()
@@ -251,9 +251,9 @@ class EmbeddedSecondaryVm:
         self.closed = True
 
     def _send(self, request: Message, parts: Sequence[bytes] = ()) -> None:
-        """Send a request to the VM's process. If the same request is still unanswered, it is not repeated, and the
-        caller waits for the first reply. A timeout does not kill the process, because it may be the only copy of the
-        guest. Raises HypervisorError.
+        """Send a request with binary attachments (`parts`) to the VM's process, unless the same operation is still
+        unanswered. Any other outstanding reply is awaited first. Raises HypervisorError, but never kills the process,
+        which may be the only copy of the guest.
         """
         if self._unanswered == request["op"]:
             return

@@ -49,7 +49,7 @@ def create_detached(guest: BootConfig, log_file: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class EmbeddedGuestState:
-    """The state of an embedded guest, as its host reports it."""
+    """The state of an embedded guest, as its host process reports it."""
 
     info: DomainInfo
     engine: bool  # an engine is attached
@@ -78,12 +78,12 @@ def _call(info: DomainInfo, request: protocol.Message, timeout: float) -> tuple[
 
 
 def query(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> EmbeddedGuestState:
-    """Ask a guest's host for the state of the guest."""
+    """Return the state of a guest, as its host process reports it within `timeout` s."""
     return _state_of(_request(info, {"op": "info"}, timeout))
 
 
 def query_all(domains: Iterable[DomainInfo], timeout: float) -> dict[int, EmbeddedGuestState]:
-    """Query several hosts concurrently, and return the replies that arrive within `timeout` s, by domid."""
+    """Query the guests' host processes concurrently, and return the states that arrive within `timeout` s, by domid."""
     deadline, connections, states = time.monotonic() + timeout, {}, {}
     with ExitStack() as stack:
         for info in domains:
@@ -146,8 +146,8 @@ def await_writes(info: DomainInfo) -> None:
 
 
 def pause(info: DomainInfo) -> None:
-    """Pause the guest until unpause(). An engine that attaches or detaches in the meantime does not unpause it.
-    This does not wait for the step in progress, which may be blocked by storage.
+    """Pause the guest until unpause(). An engine that attaches or detaches in the meantime does not unpause it. This
+    may return before the guest has stopped, because the guest may be blocked by storage.
     """
     _request(info, {"op": "pause"}, protocol.TIMEOUT)
 
@@ -162,13 +162,13 @@ def unpause(info: DomainInfo) -> None:
 
 
 def shut_down(info: DomainInfo) -> None:
-    """Power the guest off after its current step and its pending disk writes. Raises HypervisorError."""
+    """Request that the guest powers off once its pending disk writes have completed. Raises HypervisorError."""
     _request(info, {"op": "shutdown"}, protocol.TIMEOUT)
 
 
 def destroy(info: DomainInfo, timeout: float = EXIT_TIMEOUT) -> None:
-    """Destroy the guest, and wait at most `timeout` s until its host has exited. Only then are its domid, its address
-    and its disk free. A host in another container is not awaited. Raises HypervisorError.
+    """Destroy the guest, and wait at most `timeout` s until its host process has exited. Only then are its domid, its
+    address and its disk free. A process in another container is not awaited. Raises HypervisorError.
     """
     with closing(ProcessWatch(info.host)) as host:
         _request(info, {"op": "destroy"}, min(timeout, protocol.TIMEOUT))
@@ -186,7 +186,7 @@ def balloon_out(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol
 
 def balloon_in(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol.TIMEOUT) -> int:
     """Balloon these pages in, and return how many were populated. Pages beyond the guest's memory limit stay
-    unpopulated. A released page counts against that limit until the engine has unmapped it.
+    unpopulated. A ballooned-out page counts against that limit until the engine has unmapped it.
     """
     return _balloon(info, pfns, inwards=True, timeout=timeout)
 

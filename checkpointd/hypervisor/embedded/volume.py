@@ -54,7 +54,7 @@ def make(namespace: Path, uuid: str, size: int) -> Path:
 
 
 def prepare_boot(namespace: Path, uuid: str, size: int, data: int = 0) -> None:
-    """Create or grow the disk of a guest that boots with a disk of `size` bytes. A new one gets `data` bytes of data.
+    """Create a guest's disk file with `size` bytes, or grow it to that size. A new file gets `data` bytes of test data.
     Raises HypervisorError if the file is larger, and DomainBusyError if it would have to grow while it is in use.
     """
     if data and not path_of(namespace, uuid).exists():
@@ -149,8 +149,8 @@ class EmbeddedVolume:
             raise
 
     def _make_memory(self, size: int) -> int:
-        """Create the write log. It is always a new file, because an earlier host's engine may still read the old
-        one.
+        """Create the write log for a disk of `size` bytes, and return its descriptor. It is always a new file, because
+        the engine of the guest's previous run may still read the old one.
         """
         self._running.unlink(missing_ok=True)
         memory = os.open(self._running, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
