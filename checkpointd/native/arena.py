@@ -18,7 +18,7 @@ class Arena:
     """A reusable buffer for the pages and registers of one epoch or pre-copy iteration (csrc/arena.h).
 
     pause() and precopy() fill the arena. The properties return read-only views of it, valid until it is filled again.
-    pause() and precopy() refuse an arena whose `carried` bitmap is not empty, because its epoch is unacknowledged.
+    It cannot be filled again until the caller has cleared `carried`, the bitmap of its unacknowledged pages.
     """
 
     def __init__(
@@ -26,8 +26,8 @@ class Arena:
     ) -> None:
         """Allocate space for `pages` pages or deltas, and for as many zero and unpopulated pfns.
 
-        `context_bytes`: space for the tail records. `audit_pages`: clean pages to audit in each pause. `max_pages`:
-        the limit of resize(). Raises ValueError, CheckpointdError (out of memory).
+        `nr_pfns`: the guest's size. `context_bytes`: space for its CPU state. `audit_pages`: clean pages to audit in
+        each pause. `max_pages`: the limit of resize(). Raises ValueError, CheckpointdError (out of memory).
         """
         self._max_pages = max_pages = max(pages, max_pages)
         if not 0 < pages <= max_pages <= nr_pfns <= MAX_PFNS:
@@ -92,7 +92,7 @@ class Arena:
 
     @property
     def gone_pfns(self) -> memoryview:
-        """The pfn words (u64, little endian) of unpopulated pfns: XTAB or BROKEN."""
+        """The captured pfns that have no page, as u64 little endian words with the page type XTAB or BROKEN."""
         return self._part(self.handle.gone, 8 * self.handle.nr_gone)
 
     @property

@@ -106,7 +106,7 @@ class Bitmap:
         return 0 <= bit < self.nr_bits and bool(self._memory[bit // 64] >> (bit % 64) & 1)
 
     def __iter__(self) -> Iterator[int]:
-        """Yield the bits that are set, ascending. A bit that is added behind the iterator while it runs is not seen."""
+        """Yield the set bits, ascending. A bit that is added meanwhile below the current position is not yielded."""
         chunk = ffi.new("uint64_t[]", 1024)  # bits per call
         first = 0
         while found := lib.ck_bitmap_list(self.handle, first, self.nr_bits, chunk, len(chunk)):

@@ -22,7 +22,7 @@ def to_tap_program(tap: int) -> int:
 
 
 def pass_program() -> int:
-    """Load the program that passes all frames of a guest."""
+    """Load the eBPF program that lets all frames of a guest through unchanged, and return its descriptor."""
     return _load(lib.ck_redirect_pass)
 
 

@@ -36,7 +36,7 @@ SCAN_LIMIT = 1 << 18
 
 
 def default_copy_threads() -> int:
-    """Return one thread for each CPU besides the one that runs the pause, up to MAX_COPY_THREADS."""
+    """Return the default number of threads that copy pages: the usable CPUs minus one, up to MAX_COPY_THREADS."""
     return min(MAX_COPY_THREADS, len(os.sched_getaffinity(0)) - 1)
 
 
@@ -57,8 +57,8 @@ class CopyThreads:
 
 @dataclass(slots=True)  # a frozen one takes ten times as long to create
 class CaptureResult:
-    """The result of a pause or a pre-copy iteration. After a failure (`status` is not 0) the arena is empty and all
-    dirty pages are in `pending`. Times are nanoseconds of CLOCK_MONOTONIC.
+    """The result of a pause or a pre-copy iteration. After a failure (`status` is not 0) the arena is empty, and all
+    dirty pages remain in the caller's `pending` bitmap. Times are nanoseconds of CLOCK_MONOTONIC.
     """
 
     status: int  # 0, TOO_MANY, or a negative errno
@@ -91,7 +91,7 @@ class CaptureResult:
 
     @property
     def problem(self) -> Problem | None:
-        """The failure as a Problem, or None. TOO_MANY is not a failure: the caller continues with pre-copy."""
+        """Why the capture has failed, or None. Also None if the pages did not fit the arena, which needs pre-copy."""
         status = min(self.status, 0) or self.resume_status
         if not status:
             return None

@@ -32,7 +32,7 @@ class PageChecksums:
         lib.ck_checksum_record(self.handle, ffi.from_buffer("uint8_t[]", record))
 
     def add_zeros(self, words: ReadableBuffer) -> None:
-        """Store the checksum of a zero page for pfn words that have passed check_words()."""
+        """Store the checksum of a zero page for each pfn in `words`, a list of u64 that check_words() has validated."""
         view = ffi.from_buffer("uint8_t[]", words)
         lib.ck_checksum_zeros(self.handle, view, len(view) // 8)
 

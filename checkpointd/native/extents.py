@@ -36,8 +36,8 @@ class Runs(NamedTuple):
         return Runs(self.data[self.lengths[0] :], self.offsets[1:], self.lengths[1:])
 
     def zero_blocks(self, block: int) -> list[tuple[int, int]]:
-        """Return offset and length of each sequence of whole, aligned blocks of zeros, in the order of the ranges. All
-        are in bytes. Raises ValueError if the lists do not match `data`.
+        """Return (disk offset, length) in bytes of each run of aligned, all-zero blocks of `block` bytes in these
+        ranges, in their order. Raises ValueError if `offsets`, `lengths` and `data` are inconsistent.
         """
         count, view = len(self.offsets), ffi.from_buffer("uint8_t[]", self.data)
         if block <= 0 or count != len(self.lengths) or sum(self.lengths) > len(view):
@@ -108,8 +108,8 @@ class ExtentList:
         return range(first, bisect_left(indexes, end, lo=first, key=lambda index: items[index].start))
 
     def get(self, index: int, start: int = 0, end: int = _U64_MAX) -> tuple[int, int, bytes | None]:
-        """Return start, end and a copy of the data (None: zeros) of an extent, limited to a range that overlaps it.
-        Raises IndexError.
+        """Return start, end and a copy of the data (None: zeros) of extent number `index`, clipped to the bytes from
+        `start` to `end`. Raises IndexError if there is no such extent, or if it lies outside that range.
         """
         if index not in range(len(self)):
             raise IndexError(index)
@@ -124,7 +124,7 @@ class ExtentList:
         return sector > 0 and lib.ck_extents_aligned(self._list, sector)
 
     def table(self, disk: int) -> bytes:
-        """Return a `struct ck_extent_entry` for each extent, with this disk number."""
+        """Return the table for the journal or undo log: a packed `struct ck_extent_entry` per extent of `disk`."""
         table = ffi.new("struct ck_extent_entry[]", len(self))
         lib.ck_extents_table(self._list, disk, table)
         return bytes(ffi.buffer(table))

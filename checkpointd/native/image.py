@@ -36,7 +36,7 @@ _FAULTS = {
 
 
 def fault_text(code: int, at: int) -> str | None:
-    """Return the description of a `ck_fault` at pfn word `at`, or None for CK_FAULT_NONE."""
+    """Describe the defect `code` (a `ck_fault`) that C has found at entry `at` of a list of pages; None for code 0."""
     return _FAULTS[code].format(at=at) if code else None
 
 
@@ -128,8 +128,8 @@ def audit(entries: bytes, image_address: int, populated: Bitmap, key: DigestKey)
 def digest_image(
     image_address: int, populated: Bitmap, key: DigestKey, pfns: range, checksums: PageChecksums | None
 ) -> bytes:
-    """Return the digests of consecutive `pfns`, 16 bytes each, up to the last populated page. The digest of an
-    unpopulated page before that one is all zero. Stores the `checksums` of the populated pages too. Uses several CPUs.
+    """Return the digests of an image's pages `pfns`, 16 bytes each; zeros for an unpopulated page. Unpopulated pages at
+    the end are omitted. Also stores the checksum of each populated page in `checksums`. Uses several CPUs.
     """
     image, digests = ffi.cast("uint8_t *", image_address), ffi.new("uint8_t[]", len(pfns) * lib.CK_DIGEST_SIZE)
     sums = checksums.handle if checksums else ffi.NULL

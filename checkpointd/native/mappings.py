@@ -33,7 +33,7 @@ class MappingStats:
 
 
 class Mappings:
-    """The cache of one domain's mappings, in extents of 2 MiB that are mapped on first use (csrc/mappings.h).
+    """Keeps a guest's memory mapped in this process. Each 2 MiB extent is mapped on first use (csrc/mappings.h).
 
     Invariant 8: a page is never read through a mapping that no longer shows that page. Each pause and pre-copy
     iteration first unmaps the extents whose frames have changed, then queries the page types, and only then reads the
@@ -41,8 +41,8 @@ class Mappings:
     """
 
     def __init__(self, table: int, nr_pfns: int, budget_bytes: int) -> None:
-        """Create an empty cache. `table` is Domain.table; call close() before closing the domain. `budget_bytes` limits
-        the mapped memory, and is at least one extent. Raises HypervisorError (ABI mismatch), ValueError, MemoryError.
+        """Prepare to keep up to `budget_bytes` (2 MiB or more) of a guest's memory mapped. `table`: its Domain.table;
+        call close() before closing the domain. Raises HypervisorError (ABI mismatch), ValueError, MemoryError.
         """
         if not 0 < nr_pfns <= MAX_PFNS:
             raise ValueError(f"{nr_pfns} pfns: must be 1 to {MAX_PFNS}")

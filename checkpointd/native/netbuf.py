@@ -42,7 +42,7 @@ class NetBuffer:
 
     def add(self, name: str, tap: int, interface: int) -> None:
         """Buffer the frames that the kernel redirects to `tap`, and take ownership of it. `tap` is a descriptor of
-        /dev/net/tun with IFF_TAP, IFF_NO_PI, IFF_VNET_HDR and 12-byte headers. `interface` is for its feed records.
+        /dev/net/tun with IFF_TAP, IFF_NO_PI, IFF_VNET_HDR and 12-byte headers. `interface`: the guest's NIC number.
 
         Raises ValueError for a duplicate name, and NativeError for too many interfaces. The caller then keeps `tap`.
         """
@@ -61,12 +61,12 @@ class NetBuffer:
         lib.ck_netbuf_remove(self._netbuf, self._numbers.pop(name))
 
     def set_feed(self, fd: int | None) -> None:
-        """Close the feed socket, if any, and take ownership of `fd` (devices/net/packet_feed.py)."""
+        """Send the packet feed to the socket `fd`, and take ownership of it; None: stop. Closes the previous socket."""
         lib.ck_netbuf_set_feed(self._netbuf, -1 if fd is None else fd)
 
     def set_capture(self, name: str, fd: int | None) -> None:
-        """Close the capture socket of an interface, if any, and take ownership of `fd` (devices/net/packet_socket.py).
-        Its frames are forwarded as input. Raises KeyError.
+        """Copy the guest's input on the interface `name` from the packet socket `fd` to the packet feed; None: stop.
+        Takes ownership of `fd`, and closes the previous socket. Raises KeyError for an unknown interface.
         """
         lib.ck_netbuf_set_capture(self._netbuf, self._numbers[name], -1 if fd is None else fd)
 
@@ -75,7 +75,7 @@ class NetBuffer:
         lib.ck_packet_ring_plug(self.state)
 
     def release(self, closed: int) -> None:
-        """Transmit the frames of all epochs up to `closed`, a number returned by a pause."""
+        """Transmit the buffered frames of all epochs up to number `closed`, which a checkpoint's pause has returned."""
         lib.ck_netbuf_release(self._netbuf, closed)
 
     def release_frames(self, output_epoch: int, count: int) -> None:
@@ -89,8 +89,8 @@ class NetBuffer:
         lib.ck_netbuf_unplug(self._netbuf)
 
     def fileno(self) -> int:
-        """Return an eventfd that the first frame of each open epoch signals. The buffer owns it. Read 8 bytes to reset
-        it.
+        """Return an eventfd that becomes readable when the guest sends its first frame of an epoch. Read 8 bytes to
+        reset it, and do not close it.
         """
         return lib.ck_netbuf_pending_fd(self._netbuf)
 

@@ -56,7 +56,7 @@ class PageCache:
         return bytes(ffi.buffer(entries, count * ffi.sizeof("struct ck_audit")))
 
     def clear(self) -> None:
-        """Invalidate all pages."""
+        """Drop all cached pages, so that no delta is computed against them."""
         lib.ck_page_cache_clear(self.handle)
 
     def close(self) -> None:

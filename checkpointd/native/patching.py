@@ -27,7 +27,7 @@ class DeltaBaseError(CheckpointdError):
 
 
 def check_deltas(deltas: ReadableBuffer, nr_pfns: int) -> str | None:
-    """Validate the structure and bounds of a payload. Returns a description of the defect, or None."""
+    """Validate a DELTAS payload for a guest of `nr_pfns` pages. Returns a description of its defect, or None."""
     view, at = ffi.from_buffer("uint8_t[]", deltas), ffi.new("uint64_t *")
     return fault_text(lib.ck_deltas_check(view, len(view), nr_pfns, at), at[0])
 
@@ -49,7 +49,7 @@ def patch(image_address: int, deltas: ReadableBuffer, checksums: PageChecksums |
 
 
 class BasePages:
-    """The pages to which deltas refer. They may be spread over several images of the same size."""
+    """The secondary's current pages, to which received deltas apply. They may be spread over several memory images."""
 
     def __init__(self, *layers: tuple[int, Bitmap, PageChecksums]) -> None:
         """Combine several images (`layers`) without copying them. Each layer is the address of an image (0: all its

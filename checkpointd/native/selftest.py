@@ -39,7 +39,7 @@ def self_test() -> None:
 
 
 def digest_of_digests(index: int) -> str:
-    """Return the SHA-256 over implementation `index`'s digests of seeded data, for all LENGTHS and OFFSETS."""
+    """Return a SHA-256 over the digests that SIMD implementation number `index` computes for fixed test data."""
     simd, key = lib.ck_simd_at(index), DigestKey(bytes(range(32)))
     digest, total = ffi.new("uint8_t[]", DIGEST_SIZE), hashlib.sha256()
     data = ffi.new("uint8_t[]", hashlib.shake_128(b"self-test").digest(max(LENGTHS) + max(OFFSETS)))
@@ -89,8 +89,8 @@ def _copy_is_right(index: int) -> bool:
 
 
 def _comparison_is_right(index: int) -> bool:
-    """Return whether an implementation finds the words in which two pages differ. Covers each line, each byte of a
-    line, each word of a span, many changes, and a completely changed page.
+    """Return whether SIMD implementation number `index` finds exactly the 8-byte words in which two pages differ. Tests
+    no change, a change in each cache line, many changes, and a completely changed page.
     """
     simd, was = lib.ck_simd_at(index), hashlib.shake_128(b"was").digest(PAGE_SIZE)
     changes = ffi.new("struct ck_changes *")

@@ -65,12 +65,12 @@ class WrittenBlocks:
 
     @property
     def regions(self) -> bytes:
-        """A byte for each region: 1 if it has a block of the set."""
+        """A byte for each region of the disk: 1 if the region has a written block, and otherwise 0."""
         return bytes(ffi.buffer(self.bitmap))
 
     def size_in(self, regions: bytes) -> int:
-        """Return the total bytes of the set's blocks in the selected regions. `regions` has a byte for each: 1 selects
-        it.
+        """Return the total bytes of the written blocks in some regions. `regions` has a byte for each region of the
+        disk; 1 selects it.
         """
         bitmap, count = ffi.from_buffer("uint8_t[]", regions), min(len(regions), len(self.masks))
         return lib.ck_write_log_count_blocks(self.masks, bitmap, count) * MASK_BLOCK_BYTES
@@ -129,7 +129,7 @@ class WriteLog:
 
     @property
     def tail(self) -> int:
-        """The position before which all records are freed."""
+        """The position of the oldest record that reclaim() has not freed, in bytes since the log was created."""
         return int(self._state.tail)
 
     @property
@@ -139,12 +139,12 @@ class WriteLog:
 
     @property
     def waiting_address(self) -> int:
-        """Address of `waiting` as a uint64_t, valid until close()."""
+        """Address of the uint64_t flag that is set while disk writes wait for space in the log, valid until close()."""
         return int(ffi.cast("uintptr_t", ffi.addressof(self._state, "waiting")))
 
     def renew_backpressure(self, *, suspending: bool = False) -> None:
-        """Make the guest's writes wait for space for the next LEASE_TIMEOUT seconds, so that the log does not overflow.
-        `suspending`: raise the limit for the writes in flight, because the guest cannot suspend until they complete.
+        """Make the guest's writes wait when the log is nearly full, so that it does not overflow. Expires after
+        LEASE_TIMEOUT s. `suspending`: leave room for the writes in flight, which must complete before a suspend.
         """
         limit = self.ring_bytes * SOFT_LIMIT
         if suspending:
@@ -172,11 +172,11 @@ class WriteLog:
         return int(closed[0])
 
     def take(self, closed: int) -> tuple[list[memoryview], int]:
-        """Return the new records of all epochs up to `closed`, in pieces of at most FRAME_BYTES, and the mark for
-        reclaim(). The pieces are views of the shared memory, valid until reclaim(). Data that a later record overwrites
-        is removed, so all pieces must be applied atomically (csrc/write_records.h).
+        """Return the records of the epochs up to number `closed` that no earlier call has returned, and a position to
+        pass to reclaim(). The records are views of the shared memory, each of at most FRAME_BYTES, valid until
+        reclaim(). Data that a later record overwrites is omitted, so all views must be applied atomically.
 
-        Raises WriteLogOverflowError, and NativeError if the writer is stalled.
+        Raises WriteLogOverflowError, and NativeError if the process that logs the writes is stalled.
         """
         runs = self._runs
         count = lib.ck_write_log_take(self._log, closed, runs, len(runs), FRAME_BYTES, round(WRITER_TIMEOUT * 1e9))
@@ -196,18 +196,18 @@ class WriteLog:
 
     @property
     def copy_left(self) -> int:
-        """Bytes of the requested resync copy that are still to be logged."""
+        """The bytes of disk content that a resync has requested (Disks.copy()) and that are not in the log yet."""
         return int(self._state.copy_left)
 
     @copy_left.setter
     def copy_left(self, left: int) -> None:
-        """Store the bytes that the resync copy has left. Only the process that serves the disks may do so."""
+        """Store how many bytes a resync has yet to copy into the log. Only the process that serves the disks may."""
         self._state.copy_left = left
 
     @property
     def sessions(self) -> list[int]:
-        """The IDs of the last few sessions that have used this log, the current one first. The resume point of an
-        interrupted sync refers to this log's epochs only if ResumePoint.session is one of them.
+        """The IDs of the last few sessions that have used this log, the current one first. An interrupted sync can be
+        resumed from this log's epoch numbers only if its session (ResumePoint.session) is among them.
         """
         return [session for session in self._state.sessions if session]
 
@@ -218,7 +218,7 @@ class WriteLog:
 
     @property
     def copy_allowance(self) -> int:
-        """The bytes of the resync copy that may be logged before it reaches the limit of pause_copy_at()."""
+        """How many more bytes of the disks a resync may copy into the log before it pauses (see pause_copy_at())."""
         return max(0, self._state.copy_left - self._state.copy_stop)
 
     def pause_copy_at(self, left: int) -> None:
@@ -226,8 +226,8 @@ class WriteLog:
         self._state.copy_stop = left
 
     def mark_lost(self) -> None:
-        """Record that writes bypass the log from now on, so that the primary trusts no epoch before the next
-        start().
+        """Set `lost`, because the guest's writes bypass the log from now on. The primary then treats every epoch as
+        incomplete until the next start().
         """
         self._state.lost = 1
 
@@ -241,14 +241,14 @@ class WriteLog:
         self._state.failed[disk] = 1
 
     def clear_failed(self) -> None:
-        """Clear the record of the disks' I/O errors (`failed`). Call this once no replica from before the errors
-        exists.
+        """Clear the list of disks that have had I/O errors (`failed`). Call this only once the standby has no replica
+        from before those errors.
         """
         self._state.failed = [0] * lib.CK_DISKS_MAX
 
     @property
     def refused_reads(self) -> int:
-        """How many reads the NBD server has failed. A mirror sends it each read that its volume has failed."""
+        """How many reads the NBD server has rejected. The mirror sends it only reads that failed on the volume."""
         return int(self._state.refused_reads)
 
     @property
@@ -308,8 +308,8 @@ class WriteLog:
         return bytes(ffi.buffer(bitmap))
 
     def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
-        """Add to `blocks` the blocks of a disk that were written or marked since the last call with `clear`, which
-        resets that record. The latest of these writes may not have reached the volume yet.
+        """Add to `blocks` the blocks of a disk that were written, or marked as written, since the last call with
+        `clear=True`. The latest of these writes may not have reached the volume yet.
         """
         first, count = self._state.first_region[disk], self.regions(disk)
         assert len(blocks.masks) == count, "the set is for this disk"

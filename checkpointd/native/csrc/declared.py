@@ -55,6 +55,6 @@ def table() -> str:
 
 
 def table_and_modes() -> str:
-    """Return table() and the flags of harvest(), so that tests can call the table as the native pause does."""
+    """Return the C declarations that tests need to call a hypervisor's function table: table() and CK_HARVEST_*."""
     flags = "".join(f"#define CK_HARVEST_{flag} ...\n" for flag in ("PEEK", "CLEAN", "FINAL"))
     return flags + table()
