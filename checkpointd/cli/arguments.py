@@ -39,7 +39,7 @@ def add_guest(parser: argparse.ArgumentParser) -> None:
 
 
 def guest_of(args: argparse.Namespace) -> str:
-    """Return the name, domain ID or UUID that was given for the arguments of add_guest()."""
+    """Return the name, domain ID or UUID with which the command line selects a guest (see add_guest())."""
     return str(next(value for value in (args.guest, args.domid, args.uuid) if value is not None))
 
 
@@ -117,7 +117,7 @@ def add_untested_xen(parser: argparse.ArgumentParser) -> None:
 
 def apply_configuration(args: argparse.Namespace) -> None:
     """Fill in --run-dir, --state-dir and --unsafe-untested-xen, if unset, from the configuration file or the defaults.
-    Raises UsageError if the file is unusable. The commands in _TOLERANT print a warning instead, and use the defaults.
+    Raises UsageError if the file is unusable. Commands for troubleshooting (_TOLERANT) only warn, and use the defaults.
     """
     file = getattr(args, "config", None)
     unset = [name for name, value in vars(args).items() if value is None]
@@ -138,8 +138,8 @@ def apply_configuration(args: argparse.Namespace) -> None:
 
 
 def current_options(role: type[_Role], args: argparse.Namespace, overrides: Mapping[str, str] | None = None) -> _Role:
-    """Return a daemon's options, after reading the configuration file again. Outside a cluster, also store the file as
-    the last valid copy. Raises UsageError.
+    """Return the options of the class `role` from `overrides`, the command line, the environment and the configuration
+    file, which is read again. Outside a cluster, also store that file as its last valid copy. Raises UsageError.
     """
     file = options.file_of(args)
     text = host_config.read_valid(file) if file else ""

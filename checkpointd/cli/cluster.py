@@ -259,8 +259,8 @@ def _leave(args: argparse.Namespace) -> int:
 
 
 def _withdraw(args: argparse.Namespace, membership: Membership) -> bool:
-    """Delete this host's entry from etcd, and return whether it was still a member. If etcd fails, raise ClusterError;
-    with --force, list what leaving loses instead, have the operator confirm it, and return True.
+    """Delete this host's entry from etcd, and return whether it was still a member. If etcd fails, raise ClusterError.
+    With --force, instead list what is lost by leaving without etcd, have the operator confirm, and return True.
     """
     confirmed = None
     while True:  # twice, because etcd may return during the prompt
@@ -396,7 +396,7 @@ def _join_host(args: argparse.Namespace, request: hosts.JoinRequest) -> int:
 
 
 def _agent_is_current(state_dir: Path) -> bool:
-    """Return whether the agent has started after the last change of the membership, which it reads only once."""
+    """Return whether this host's agent is running and has loaded the current membership file, which it reads once."""
     agent, membership = registry.agent(host_config.run_dir()), Membership.require(state_dir)
     return agent is not None and membership.is_loaded(host_config.run_dir())
 

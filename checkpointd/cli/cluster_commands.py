@@ -53,7 +53,7 @@ def lifecycle(args: argparse.Namespace) -> AbstractContextManager[Lifecycle]:
 
 @contextmanager
 def _connected(args: argparse.Namespace, kind: type[_Procedure]) -> Iterator[_Procedure]:
-    """Connect to the cluster for one command. Raises UsageError if this host is not a member."""
+    """Yield an instance of `kind` that is connected to the cluster. Raises UsageError if this host is not a member."""
     from checkpointd.cluster.membership import Membership
 
     membership = Membership.require(args.state_dir)

@@ -65,12 +65,13 @@ def declare(
     secret: Collection[str] = (),
     dry_run: bool = False,
 ) -> None:
-    """Declare a command, after its own arguments have been added. Adds --json and the directories that main.py needs.
+    """Store a command's Declaration in its `parser`, and add --json, --run-dir and --state-dir where they are needed.
+    Call this after adding the command's own arguments. `kind`: whether it is a query, a change or a service.
 
     `on`: the host that must run it; None: any. `forward`: the arguments that are allowed if the command is forwarded to
     that host; None: it is never forwarded, and the operator is referred to that host. Never forward a program, a path,
-    a peer or an unsafe option (SECURITY.md). `secret`: the arguments that the history redacts. `dry_run`: the command
-    calls Output.plan().
+    a peer or an unsafe option (SECURITY.md). `secret`: the arguments that the history redacts. `dry_run`: also add
+    --dry-run, for a command that calls Output.plan().
     """
     declaration = Declaration(parser, kind, on, forward, secret)
     parser.set_defaults(declaration=declaration)

@@ -150,7 +150,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def collect_secrets(host: HostPaths) -> None:
-    """Collect the secrets of this host: its keys, and the arguments of operators' commands."""
+    """Add this host's private key and the arguments of configured commands to `host.secrets`, for redaction."""
     for path in host.state_dir.glob("keys/own.key"):
         with suppress(OSError):
             host.secrets.add(*re.findall(r"^secret (\S+)", path.read_text(errors="replace"), re.MULTILINE))
@@ -367,7 +367,9 @@ def xen(host: HostPaths) -> str:
 
 
 def devices(host: HostPaths) -> str:
-    """Return the state of the guests' block devices. Other device-mapper tables are omitted: they may contain keys."""
+    """Return the state of this host's block devices and network interfaces. Only checkpointd's own device-mapper tables
+    are included, because others may contain keys.
+    """
     found = "".join(run_program("dmsetup", what) for what in ("table", "status"))
     kept = [line for line in found.splitlines() if line.startswith(("$", "ckpt-"))]
     volumes = run_program("lsblk", "--output=NAME,MAJ:MIN,SIZE,RO,TYPE,LOG-SEC,PHY-SEC")

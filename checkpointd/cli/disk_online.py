@@ -68,7 +68,9 @@ def quiesce(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int, 
 
 
 def _run(command: Sequence[str], stdout: TextIO | None, renew: Callable[[], object]) -> int:
-    """Run a command, call `renew` until it exits, and return its exit code as a shell would. Raises UsageError."""
+    """Run `command`, and return its exit code as a shell would. Meanwhile call `renew` periodically, to keep the
+    volumes quiesced. Raises UsageError if the command cannot be started.
+    """
     try:
         process = subprocess.Popen(command, stdout=stdout)
     except OSError as error:

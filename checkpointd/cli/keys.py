@@ -55,7 +55,7 @@ def _command(
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the command. Raises KeyFileError and StateError."""
+    """Run a subcommand of `checkpointd keys`, and return its exit code. Raises KeyFileError and StateError."""
     store = KeyStore(args.state_dir / "keys")
     result: Result = args.result
     match args.keys_command:
@@ -82,8 +82,8 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _require_no_replica(state_dir: Path, peer: str) -> None:
-    """Raise KeyFileError if this host may have a replica in a pair. Without the peer's key, the secondary would drop
-    its heartbeats and fence it. A record does not name its primary's key, so every replica counts.
+    """Refuse the removal of `peer`'s key with KeyFileError if this host may have any replica in a pair. Ownership
+    records do not show whether `peer` is its primary, which the secondary would fence once its key is removed.
     """
     records = (record for store in OwnershipStore.all_in(state_dir) for record in store.records())
     if guests := [each.display_name for each in records if each.has_replica and each.arbiter is ArbiterKind.PAIR]:

@@ -171,7 +171,7 @@ def parse(words: Sequence[str], result: Result) -> argparse.Namespace:
 
 
 def configure(args: argparse.Namespace) -> None:
-    """Fill in the defaults from the configuration file. Raises UsageError."""
+    """Fill in unset options in `args`, such as --run-dir, from the configuration file. Raises UsageError."""
     if not hasattr(args, "reports_unknown"):  # otherwise the command parses all its options with options.load()
         apply_configuration(args)
 

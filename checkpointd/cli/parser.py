@@ -53,7 +53,9 @@ class InvalidArguments(SystemExit):
 
 
 class Parser(argparse.ArgumentParser):
-    """Rejects abbreviated options, which a new option could make ambiguous, and suggests the nearest valid word."""
+    """An ArgumentParser that suggests the nearest valid word after a typing error. It rejects abbreviated options,
+    which a new option could make ambiguous.
+    """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options, formatter_class=HelpFormatter, allow_abbrev=False)

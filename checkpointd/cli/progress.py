@@ -35,13 +35,13 @@ class Progress:
         self._thread = threading.Thread(target=self._draw, name="progress", daemon=True)
 
     def update(self, done: int, total: int) -> None:
-        """Record the progress. Thread-safe and non-blocking."""
+        """Set the progress bar to `done` out of `total`, and end it at `total`. Thread-safe and non-blocking."""
         self._share = min(1.0, done / total) if total else 1.0
         if done >= total:
             self._ended.set()
 
     def _draw(self) -> None:
-        """Draw until completion, or until the terminal is closed."""
+        """Redraw the progress bar periodically, until it ends or the terminal is closed."""
         with suppress(OSError):
             while not self._ended.wait(DRAW_EVERY):
                 self._show()

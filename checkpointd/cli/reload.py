@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _changes(args: argparse.Namespace) -> dict[str, str]:
-    """Return the options that were given, by name. Raises UsageError for one that this command cannot change."""
+    """Return the primary options on the command line, by name. Raises UsageError if one is secret or not reloadable."""
     changes = {}
     for name, row in options.rows(PrimaryOptions).items():
         if name in _SELECTORS or not isinstance(text := getattr(args, name), str):

@@ -122,8 +122,8 @@ def _missing(status: Status, selection: Sequence[str]) -> list[str]:
 
 
 def _ends_wait(status: Status, selection: Sequence[str]) -> bool:
-    """Return whether `--wait protected` is satisfied: the exit code would be 0, every selected guest exists, and at
-    least one guest is protected. Without any protected guest, a primary may still be starting.
+    """Return whether `--wait protected` can end: `status` would exit with code 0, every selected guest exists, and at
+    least one guest is protected. The last condition keeps the command waiting while the first primary starts.
     """
     started = any(guest.state is GuestState.PROTECTED for guest in status.guests) and not _missing(status, selection)
     return started and status.protected
@@ -146,7 +146,7 @@ def _wait(
 
 
 def _watch(read: Callable[[], Status], *, detailed: bool) -> None:
-    """Redraw the page until interrupted."""
+    """Redraw the status page periodically with the result of `read`, until interrupted (--watch)."""
     print("\x1b[?1049h\x1b[?25l", end="")  # alternate screen, no cursor
     try:
         while True:

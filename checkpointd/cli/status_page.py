@@ -196,7 +196,7 @@ def _replica_details(replica: ReplicaStatus) -> Iterator[Field]:
 
 
 def compared(colo: ColoStatus) -> str:
-    """Format the share of packets that were released by comparison. It is rounded down, so 100% means all."""
+    """Format the percentage of packets that COLO released without a checkpoint, rounded down; "-" if none has left."""
     total = colo.released_by_comparison + colo.released_by_checkpoint
     return f"{1000 * colo.released_by_comparison // total / 10:g}%" if total else "-"
 
@@ -325,7 +325,7 @@ def _primary_disk_notes(disks: PrimaryDiskStatus) -> Iterator[str]:
 
 
 def replica_disk_notes(guest: ReplicaStatus, disks: ReplicaDiskStatus) -> Iterator[str]:
-    """Yield the notes on a resync, and on what a forced failover would boot from."""
+    """Yield status lines about a replica's disks: the progress of a resync, and what a forced failover would boot."""
     if disks.resynced_bytes is not None and disks.bytes:
         percent = min(99, 100 * disks.resynced_bytes // disks.bytes)  # it includes what the guest writes meanwhile
         yield f"Disk resync: {percent}% of {format_size(disks.bytes)} received."

@@ -14,7 +14,7 @@ STDOUT = "standard output"  # the file name in its write errors
 
 
 class _NamedStdout(io.FileIO):
-    """Standard output whose write errors have the file name "standard output"."""
+    """A file object for standard output that sets the `filename` of a write's OSError to "standard output"."""
 
     def write(self, data: Buffer, /) -> int:
         try:

@@ -37,7 +37,7 @@ def wrapped(text: str, label: str = "", indent: int = 2) -> list[str]:
 
 
 def fitted(text: str, file: TextIO) -> str:
-    """Wrap the lines that are too long for `file`, if it is a terminal. The last column of a row keeps its indent."""
+    """Return `text` with its long lines wrapped if `file` is a terminal. A table row wraps within its last column."""
     try:
         columns = max(os.get_terminal_size(file.fileno()).columns, WIDTH)
     except OSError:  # scripts and logs get each message on one line
@@ -55,7 +55,7 @@ def fitted(text: str, file: TextIO) -> str:
 
 
 def _continued(command: str) -> Iterator[str]:
-    """Split a command with the shell's line continuation, between two arguments if possible."""
+    """Yield a long shell command as lines of at most WIDTH columns that are continued with a backslash."""
     room = WIDTH - 2  # a closing quote and the backslash
     while len(command) > WIDTH:
         end = command.rfind(" ", room // 4, room) + 1 or room
