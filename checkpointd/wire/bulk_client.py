@@ -42,7 +42,7 @@ _MESSAGE_BYTES: Final = 1 << 20  # the credit that the next message needs; its s
 
 @dataclass(slots=True)
 class _Pending:
-    """A message whose arrival is not confirmed yet."""
+    """A bulk message that was sent, and whose arrival the secondary has not confirmed yet."""
 
     last: Header  # the header of its last frame, which a BULK_ACK names
     size: int  # bytes
@@ -68,7 +68,9 @@ class BulkLink:
         is_stable: Callable[[str], bool] = lambda address: True,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`address`, `version` and `is_stable` call ControlLink's `bulk_address`, `version` and is_bulk_stable()."""
+        """`address` returns the secondary's IP address to use now, and `version` the protocol version (None: the
+        newest). `is_stable` returns whether probes show that the link to an address works reliably.
+        """
         self._context = context
         self._endpoint = endpoint  # with the address of the current socket, once there is one
         self._keys = keys
@@ -123,13 +125,15 @@ class BulkLink:
         return not self.problem
 
     def poll(self) -> int:
-        """Return READABLE if a message has arrived, plus WRITABLE if the connection and the credit allow a send()."""
+        """Return the flags READABLE, if a message has arrived, and WRITABLE, if the socket accepts a message and the
+        unconfirmed bytes leave room for one.
+        """
         events = 0 if self._socket is None else int(self._socket.get(zmq.EVENTS))
         return events if self.unconfirmed + _MESSAGE_BYTES <= self._credit else events & READABLE
 
     def send(self, frames: BulkFrames) -> None:
-        """Send one message. The flag of its last frame requests a BULK_ACK. Raises WireError if the connection has
-        ended since poll().
+        """Send `frames` as one message. If the last frame's header has `flags` set, the secondary confirms the message
+        with a BULK_ACK. Raises WireError if the connection has ended since poll().
         """
         assert self._socket is not None, "poll() has returned WRITABLE"
         message = pack_frames(frames, self._version())
@@ -142,7 +146,7 @@ class BulkLink:
         self._pending.append(_Pending(frames[-1][0], size, self.unconfirmed, self._clock(), self.blocked_ns))
 
     def receive(self) -> tuple[Header, memoryview]:
-        """Return the next message. A BULK_ACK also reduces `unconfirmed`. Raises FrameError."""
+        """Return the next message as (header, payload). A BULK_ACK also confirms sent messages. Raises FrameError."""
         assert self._socket is not None, "poll() has returned READABLE"
         parts = [part.buffer for part in receive_message(self._socket)]
         header, payload = unpack_message(parts, Channel.BULK_TO_PRIMARY)
@@ -158,7 +162,7 @@ class BulkLink:
         return self._carried
 
     def confirm_all(self) -> None:
-        """Count all messages as confirmed, because the secondary has replied to their content."""
+        """Count all sent messages as confirmed. Call this when the secondary's reply shows that they have arrived."""
         if self._pending and not self._pending[0].last.flags:  # a small part, which the ACK alone confirms
             self._measure(self._pending[0])
         self._pending.clear()
@@ -174,7 +178,7 @@ class BulkLink:
         self._round_trip_ns = 0  # the next connection may take another route
 
     def _confirm(self, ack: Header) -> None:
-        """Confirm all pending messages up to the one that a BULK_ACK names, and update the credit.
+        """Count the sent messages up to the one that `ack` names as confirmed, and adapt the limit of bytes in flight.
 
         A BULK_ACK that names no pending message has arrived after confirm_all(), and is ignored.
         """
@@ -195,7 +199,7 @@ class BulkLink:
         return elapsed_ns
 
     def _is_lost(self) -> bool:
-        """Process the monitor's events. Return whether an established connection has ended."""
+        """Update `problem` from the socket's connection events. Return whether an established connection has ended."""
         while self._monitor is not None and is_readable(self._monitor):
             event, value = next_event_with_value(self._monitor)
             if event == zmq.EVENT_CONNECTED:

@@ -70,7 +70,7 @@ class ConnectDiagnoser:
         self._started_ns = self._connected_ns = now_ns
 
     def diagnose(self, event: int, now_ns: int) -> Problem | None:
-        """Process an event of the monitor, and return the problem that it indicates."""
+        """Return the connection problem that a ZeroMQ socket event at `now_ns` indicates, or None if it shows none."""
         match event:
             case zmq.EVENT_CONNECT_DELAYED:
                 self._started_ns = now_ns

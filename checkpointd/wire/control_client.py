@@ -38,10 +38,11 @@ class ControlLink:
     receives the first malformed message of each connection, which is dropped. `on_fatal` receives any other error; the
     thread has then ended, and the daemon must exit. `on_rtt` receives the round trip of each heartbeat, in ns.
 
+    `fitness` and `storage_responds` supply the heartbeat's fields of those names, and `awaits_storage` that of HELLO.
+    They are callbacks because the epoch loop may be blocked.
+
     If the secondary has several addresses, the thread also probes both ports on each, every `probe_s`. The session uses
-    one connection at a time, and a change of the link is a reconnect to it.
-    `fitness` and `storage_responds` are called for each heartbeat, because the epoch loop may be blocked.
-    `awaits_storage` is called for each HELLO.
+    one address at a time, and treats a change of the address as a reconnect.
     """
 
     def __init__(
@@ -121,16 +122,20 @@ class ControlLink:
         return True
 
     def set_peer_timeout(self, timeout_ns: int) -> None:
-        """Set the primary's peer timeout, which limits how far late replies may slow the heartbeats. Thread-safe."""
+        """Set the primary's --peer-timeout. Thread-safe. Heartbeats are sent less often while replies are late, and
+        this timeout bounds their period.
+        """
         self._session.peer_timeout_ns = timeout_ns
 
     def set_periods(self, heartbeat_s: float, probe_s: float) -> None:
-        """Change the time between two heartbeats, and between two probes. Thread-safe."""
+        """Set the seconds between two heartbeats, and between two probes of the secondary's links. Thread-safe."""
         self._heartbeat_ns, self._probe_ns = round(heartbeat_s * 1e9), round(probe_s * 1e9)
         self._wake.set()
 
     def progress(self, epoch: int, phase: int, count: int, ready_until_ns: int = 0) -> None:
-        """Set the progress that the next heartbeats report. Thread-safe, and costs one assignment."""
+        """Set what the next heartbeats report about the epoch loop: its `epoch`, its state (`phase`) and its `count` of
+        steps. Until `ready_until_ns`, they also report that checkpoints complete. Thread-safe.
+        """
         self._progress = LoopProgress(epoch, phase, count, ready_until_ns)
 
     @property
@@ -176,8 +181,8 @@ class ControlLink:
 
     @property
     def session(self) -> int:
-        """The session whose messages `deliver` receives. The link's thread changes it some time after hello(), so only
-        `deliver` can rely on it.
+        """The ID of the current session. The link's thread changes it some time after hello(), so the value is reliable
+        only in the `deliver` callback, which runs on that thread.
         """
         return self._session.session_and_term[0]
 
@@ -232,7 +237,7 @@ class ControlLink:
             self._follow_connection()
 
     def _follow_connection(self) -> None:
-        """Pass a change of the active connection on to the session, and log it once."""
+        """Notify the session state and the log if the active control connection was established, lost or replaced."""
         active = self._control.active
         if active.problem is None and self._in_use != (active, active.handshakes):
             log.info("connected to %s", active.endpoint)

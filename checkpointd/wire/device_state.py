@@ -36,7 +36,9 @@ class DeviceDelta(NamedTuple):
 
     @classmethod
     def unpack(cls, payload: bytes, codec: ZstdCodec) -> DeviceDelta:
-        """Decompress a payload. Raises FrameError if it is malformed, or changes the record's type or length."""
+        """Decode the payload of a DEVICES_DELTA frame. Raises FrameError if it is malformed, or if it would change the
+        type or length of the record that holds the device model's state.
+        """
         difference = codec.decompress(payload[DIGEST_SIZE:], "DEVICES_DELTA")
         if difference[_HEADER] != bytes(RECORD_HEADER.size):
             raise FrameError("DEVICES_DELTA", "does not keep the record's header")

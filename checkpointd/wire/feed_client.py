@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Volume(NamedTuple):
-    """An amount of feed data. Small packets cost the secondary time, and large ones memory."""
+    """An amount of packet feed data, in records and in bytes: records cost the secondary time, and bytes memory."""
 
     records: int = 0
     nbytes: int = 0
@@ -44,9 +44,9 @@ WINDOW_TIMEOUT_NS: Final = 1_000_000_000
 
 
 class FeedLink:
-    """Batches records into FEED frames, and receives output acks. Never blocks. Only one thread may use it.
+    """The primary's connection for COLO's packet feed: sends its records in batches, and receives output acks.
 
-    libzmq reconnects the socket. Frames that are lost with a connection are not sent again.
+    It never blocks, and only one thread may use it. libzmq reconnects it, but lost frames are not sent again.
     """
 
     def __init__(
@@ -77,13 +77,13 @@ class FeedLink:
     def connect(
         cls, context: Context, endpoint: Endpoint, keys: KeyPair, control: ControlLink, session: int, term: int
     ) -> FeedLink:
-        """Start to connect to the address that `control` has selected. Raises WireError."""
+        """Return a link that starts to connect to the bulk address that `control` has selected. Raises WireError."""
         address = control.bulk_address
         socket = dealer(context, endpoint.at(address), keys, BULK)
         return cls(socket, session, term, control.version, lambda: control.bulk_address != address)
 
     def queue(self, record: bytes) -> None:
-        """Add an encoded record for flush(). A full queue drops its oldest record, which is the least useful."""
+        """Queue an encoded record of the packet feed for flush() to send. A full queue drops its oldest records."""
         while len(self._queue) >= QUEUE.records or self._queue_bytes >= QUEUE.nbytes:
             self._queue_bytes -= len(self._queue.popleft())
         self._queue.append(record)
@@ -96,12 +96,14 @@ class FeedLink:
 
     @property
     def deadline(self) -> int | None:
-        """When to call flush() even if nothing is received, in ns."""
+        """The time in ns at which flush() must be called to stop waiting for the secondary's confirmation of earlier
+        frames. None: no queued record waits for a confirmation.
+        """
         stuck = self._queue and self._unconfirmed.reaches(WINDOW)
         return self._sent_ns + WINDOW_TIMEOUT_NS if stuck else None
 
     def flush(self, now: int) -> None:
-        """Send as much of the queue as the window and the socket accept. `now` is in ns."""
+        """Send queued records until the socket is full or the unconfirmed data reaches WINDOW. `now` is in ns."""
         if (deadline := self.deadline) is not None and now >= deadline:
             self._pending.clear()
             self._since_request = self._unconfirmed = Volume()
@@ -152,6 +154,8 @@ class FeedLink:
         return True
 
     def _confirm(self, sequence: int) -> None:
-        """Count all frames up to `sequence` as confirmed. Ignores a BULK_ACK that is later than WINDOW_TIMEOUT_NS."""
+        """Count the sent frames up to `sequence` as confirmed. Does nothing if flush() has already counted them as
+        lost.
+        """
         while any(pending == sequence for pending, _ in self._pending):
             self._unconfirmed = self._unconfirmed.minus(self._pending.popleft()[1])

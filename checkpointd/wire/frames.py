@@ -308,7 +308,7 @@ def unpack(data: BytesLike) -> Header:
 
 
 def _check(header: Header, version: int) -> None:
-    """Raise FrameError unless the header is valid. This runs for every frame, so it normally calls no Python code."""
+    """Raise FrameError unless the header is valid in this protocol `version`. Keep it fast: each frame needs it."""
     kind, shape, numbers = header.kind, _SHAPES[header.kind], _numbers(header)
     if version != versions.SUPPORTED.newest:
         if not versions.SUPPORTED.includes(version):
@@ -360,8 +360,9 @@ def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header
 
 
 def pack_frames(frames: BulkFrames, version: int | None = None) -> list[BytesLike]:
-    """Return the ZeroMQ parts of a bulk message to the secondary: all headers, and all payloads, which may have
-    BULK_PAYLOAD_MAX bytes in total. `version`: see pack(). Only the receiver validates the frames.
+    """Encode `frames` as one bulk message to the secondary, in a protocol `version` (None: the newest). Return its
+    ZeroMQ parts: the joined headers, and the joined payloads, if any. Only the receiver validates the frames, and
+    checks that the payloads have at most BULK_PAYLOAD_MAX bytes in total.
     """
     version = version or versions.SUPPORTED.newest
     headers = b"".join([_pack(header, version) for header, _ in frames])
@@ -370,8 +371,8 @@ def pack_frames(frames: BulkFrames, version: int | None = None) -> list[BytesLik
 
 
 def unpack_frames(parts: Sequence[BytesLike]) -> BulkFrames:
-    """Return the frames of a bulk message to the secondary. Raises FrameError like unpack_message(), and if several
-    frames are not of the same part.
+    """Split the ZeroMQ `parts` of a bulk message to the secondary into (header, payload) frames. Raises FrameError if a
+    header or a length is invalid, or if the frames belong to different parts of an epoch.
     """
     if len(parts) != 2 or len(parts[0]) <= HEADER_BYTES:
         return [unpack_message(parts, Channel.BULK_TO_SECONDARY)]

@@ -152,8 +152,9 @@ class KeyStore:
         return frozenset([*own, *peers])
 
     def withdrawn(self) -> frozenset[bytes]:
-        """Return the peers' keys that this method or accepted() has read, and whose files were removed or replaced
-        since. Not thread-safe. An error or a missing directory withdraws no key, because that can get a host fenced.
+        """Return the revoked keys: those that this object has once read from a peer's key file, and that no such file
+        has now. Not thread-safe. A read error or a missing directory revokes no key, because that can get a host
+        fenced.
         """
         with contextlib.suppress(KeyFileError):
             if (stamp := self.stamp()) != self._checked:
@@ -173,7 +174,9 @@ class KeyStore:
         return found.values()
 
     def names(self) -> list[str]:
-        """Return the names of the peers' keys. Those that are IP addresses can connect during a flood."""
+        """Return the names under which peers' keys are stored. A name that is an IP address exempts that address when a
+        flood of connections makes the secondary block unknown ones.
+        """
         return [name for each in (self._trusted, self._cluster) for name in _read_directory(each, lambda _: None)]
 
     def set_cluster_keys(self, keys: Mapping[str, bytes]) -> None:

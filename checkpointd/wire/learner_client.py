@@ -85,7 +85,7 @@ class LearnerLink:
         return self.receive(*kinds)
 
     def send_frame(self, kind: Kind, payload: BytesLike) -> None:
-        """Send a bulk frame, once fewer than LEARNER_WINDOW are unacknowledged."""
+        """Send a bulk frame to the learner. First wait until fewer than LEARNER_WINDOW frames are unacknowledged."""
         self.await_acks(LEARNER_WINDOW - 1)
         self._sent += 1
         header = seal(Header(kind, self.session, self._term, part=self._sent), payload, self.key)
@@ -98,7 +98,10 @@ class LearnerLink:
             self.wait(deadline)
 
     def wait(self, deadline_ns: int | None = None) -> None:
-        """Wait briefly for one message. Raises WireError if there is none, and the deadline has passed."""
+        """Wait up to POLL_MS for one message from the learner, and record it as an ack or a reply. If none arrives,
+        raises WireError if a connection is lost, or if `deadline_ns` has passed and the last ack is older than
+        REPLY_NS.
+        """
         if self._cancel.is_set():
             raise SessionCancelledError
         if self._control.poll(POLL_MS):

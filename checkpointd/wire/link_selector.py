@@ -34,7 +34,9 @@ class _Link:
 
 
 class LinkSelector:
-    """Selects the `active` link from the replies in each round. Links are numbered from 0, in order of preference."""
+    """Selects the `active` link to a peer, by which links reply to periodic probes. Links are numbered from 0, in order
+    of preference.
+    """
 
     def __init__(self, count: int) -> None:
         self.active = 0  # the link to use

@@ -55,7 +55,7 @@ class Connection:
         poller: zmq.Poller,
         clock: Callable[[], int],
     ) -> None:
-        """The socket and its monitor are registered with `poller`."""
+        """Prepare a connection to `endpoint`. open() creates its sockets, and registers them with `poller`."""
         self.endpoint = endpoint
         self.problem: Problem | None = connect_errors.connecting(endpoint)  # why it is not connected
         self.handshakes = 0  # the number completed so far, which identifies the current TCP connection
@@ -87,7 +87,7 @@ class Connection:
         self._stack.close()
 
     def watch(self) -> None:
-        """Process the monitor's events, and replace the socket if that is due."""
+        """Update `problem` from the socket's connection events. Replace a socket that stays unconnected too long."""
         while is_readable(self._monitor):
             event = next_event(self._monitor)
             problem = self._diagnoser.diagnose(event, self._clock())
@@ -120,7 +120,7 @@ class Connection:
         self._probes += self.send([PROBE] if self._probes % _PAD_EVERY else PADDED_PROBE)
 
     def receive(self) -> Iterator[list[zmq.Frame]]:
-        """Yield a batch of the waiting messages."""
+        """Yield the received messages without blocking, at most _RECEIVE_BATCH per call."""
         for _ in range(_RECEIVE_BATCH):
             if not is_readable(self._socket):
                 return
@@ -131,7 +131,9 @@ class Connection:
 
 
 class LinkGroup:
-    """The connections to one port, in order of preference. Other threads may read `active` and `failed`."""
+    """The connections to one port of the secondary, one for each address, of which one is `active`. Other threads may
+    read `active` and `failed`.
+    """
 
     def __init__(self, name: str, connections: list[Connection]) -> None:
         """`name` identifies the port in log messages: "control" or "bulk"."""
@@ -156,7 +158,7 @@ class LinkGroup:
                     yield frames
 
     def next_round(self) -> None:
-        """Select the active connection by the replies since the last call, and probe all connections."""
+        """Select the active connection by which ones have replied since the last call, then send a probe on each."""
         obsolete = {self.connections[number] for number in self._selector.end_round()}
         self._update_failed()
         if (selected := self.connections[self._selector.active]) is not self.active:

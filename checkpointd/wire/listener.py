@@ -106,7 +106,7 @@ class Listener(Closing):
             pass
 
     def _listen(self, stack: ExitStack, address: str, *, absent_ok: bool) -> net.socket:
-        """Return a listening TCP socket, of which libzmq has a duplicate.
+        """Make the ZeroMQ socket listen at `address` on a TCP socket that is created here, and return that TCP socket.
 
         A listener created by libzmq would have the TOS byte set. Accepted connections inherit that byte but not the
         queueing priority, and Linux derives the priority only when the byte changes: the replies would have none.
@@ -176,7 +176,7 @@ class Listener(Closing):
             self._authenticator.reload()
 
     def _end(self, fd: int) -> None:
-        """Remove a pending connection. Shut it down, unless it has closed or authenticated meanwhile."""
+        """Stop tracking an unauthenticated connection, and shut it down unless it has since closed or authenticated."""
         cookie, now = self._pending.pop(fd).cookie, self._inspect(fd)
         if now and now.cookie == cookie and not now.is_authenticated:
             with suppress(OSError), net.fromfd(fd, net.AF_INET6, net.SOCK_STREAM) as duplicate:
@@ -184,7 +184,7 @@ class Listener(Closing):
                     duplicate.shutdown(net.SHUT_RDWR)
 
     def _inspect(self, fd: int) -> _Connection | None:
-        """Return the state of a descriptor. None: it is no longer a connection to this port."""
+        """Read the state of the TCP connection `fd` from the kernel. None: `fd` is no longer connected to this port."""
         with suppress(OSError, struct.error), ExitStack() as stack:
             borrowed = net.socket(fileno=fd)  # a duplicate could keep another thread's file or device open
             stack.callback(borrowed.detach)

@@ -117,7 +117,9 @@ class _PackedBaseline(NamedTuple):
 
 
 def _pack_baselines(baselines: Mapping[int, Baseline]) -> dict[int, _PackedBaseline]:
-    """Compress the bitmaps, coarsely if necessary, and omit the baselines that would still exceed BITMAPS_MAX."""
+    """Compress each disk's bitmap of dirty regions for a message. To fit BITMAPS_MAX bytes in total, bitmaps are made
+    coarser, and then baselines are omitted.
+    """
     packed, available = {}, BITMAPS_MAX
     compressed = baseline.compress_within((each.dirty for each in baselines.values()), BITMAPS_MAX)
     for (disk, each), dirty in zip(baselines.items(), compressed, strict=True):
@@ -289,7 +291,7 @@ class RegionsRequest:
 @serializable
 @dataclass(frozen=True, slots=True)
 class HolesRequest:
-    """Requests the holes among regions.WINDOW consecutive regions of one of the secondary's volumes."""
+    """Asks which of regions.WINDOW consecutive regions of one of the secondary's volumes are holes (unallocated)."""
 
     number: _U64  # repeated in the reply
     disk: _U32  # index in DomainInfo.disks
@@ -342,7 +344,7 @@ class ColoRequest:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Replaces the same fields of the session's Hello after an option reload. It is repeated, and has no reply."""
+    """Updates the options that the primary has sent in its Hello, after a reload. It is repeated, and has no reply."""
 
     interval_ns: Positive
     colo: bool
@@ -374,7 +376,7 @@ class LearnerHello:
     disks: DiskLineage
 
     def as_hello(self, first_epoch: int) -> Hello:
-        """Return the Hello of a standby's session that would overwrite the volumes with the same data."""
+        """Return an equivalent Hello, so that a learner can apply a standby's check before overwriting its volumes."""
         return Hello(
             self.session,
             self.term,
@@ -544,7 +546,7 @@ class EngineLostAck:
 
 @dataclass(frozen=True, slots=True)
 class NoReplica:
-    """Reports that the secondary has no replica, so the primary can release output before a delayed HelloAck."""
+    """Reports that the secondary has no replica to promote, so the primary can release output before the HelloAck."""
 
     session: int
 
@@ -624,7 +626,7 @@ class SecondaryVmState(StrEnum):
 
 
 class Divergence(StrEnum):
-    """Why a frame can be released only by a checkpoint. The values are metric labels."""
+    """Why the primary VM's output needs a checkpoint to be released, in COLO mode. The values are metric labels."""
 
     PAYLOAD = "payload"  # the VMs sent different bytes
     TCP_CLOSE = "tcp-close"  # one VM closed a stream where the other continued it

@@ -82,7 +82,9 @@ def connect(context: Context, endpoint: Endpoint, keys: KeyPair, timeout: float)
 
 
 def await_handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
-    """Wait until the secondary has accepted this host's key, and return the duration in s. Raises WireError."""
+    """Wait for the event on a socket's `monitor` that the secondary has accepted this host's key. Return the seconds
+    waited. Raises WireError if the handshake fails, or if TCP does not connect within `timeout` s.
+    """
     attempt = connect_errors.ConnectDiagnoser(endpoint)
     began_ns = time.monotonic_ns()
     attempt.start(began_ns)

@@ -33,7 +33,9 @@ def source_of(text: str) -> str | None:
 
 
 class RateLimit:
-    """Decides which sources may connect. Pure. A source that exceeds its rate n-fold is blocked for n seconds."""
+    """Decides which IP addresses may connect to a port, from their rates of new connections. Pure. An address that
+    exceeds its allowed rate n-fold is blocked for n seconds, up to BLOCK_MAX.
+    """
 
     def __init__(self) -> None:
         self.counts: Counter[str | None] = Counter()  # the connections of the current second
@@ -46,8 +48,9 @@ class RateLimit:
     def update(self, sources: Iterable[str | None], known: frozenset[str], now: float) -> tuple[bool, frozenset[str]]:
         """Count new connections by their source addresses, and return the filter rule that applies at `now`, in s.
 
-        A source of None is a connection that has closed before its address was read. The rule is (True, the only
-        addresses that may connect) or (False, the addresses that may not).
+        A source of None is a connection that has closed before its address was read. Each `known` address, a peer's,
+        has its own allowed rate, and all others share one. The rule is (True, the only addresses that may connect) or
+        (False, the addresses that may not).
         """
         if now >= self._second + 1:
             self._second, self.counts = now, Counter()
@@ -72,7 +75,7 @@ class RateLimit:
 
 
 class PortFilter:
-    """Applies a RateLimit to the listening sockets of one port. For one thread."""
+    """Makes the kernel drop connections to one port from addresses that connect too often. Not thread-safe."""
 
     def __init__(self, listeners: list[socket.socket]) -> None:
         self._listeners, self._limit = listeners, RateLimit()
@@ -81,7 +84,7 @@ class PortFilter:
 
     @property
     def is_active(self) -> bool:
-        """Whether a source is blocked. Only update() ends a block."""
+        """Whether the filter currently blocks any address. A block ends only in a call of update()."""
         return any(self._applied)
 
     def update(self, sources: Iterable[str | None], known: frozenset[str] = LOOPBACK) -> None:

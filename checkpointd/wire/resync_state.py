@@ -42,7 +42,9 @@ class ResumePoint(NamedTuple):
         return max((span.end for span in self.spans if span.closed), default=0)
 
     def advanced(self, end: int, closed: int) -> ResumePoint:
-        """Return the point at which all regions before `end` have all writes up to the write log's epoch `closed`."""
+        """Return a copy that records further progress of the resync: the secondary has all writes to the regions before
+        `end`, up to the write log's epoch `closed`.
+        """
         if not end:
             return self
         rest = [span for span in self.spans if span.end > end]

@@ -52,7 +52,7 @@ class SendResult(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """One connection of an authenticated peer. Each connection has a different route."""
+    """One connection of an authenticated peer. Two connections of the same host are different Peer values."""
 
     key: bytes  # the peer's authenticated public key, 40 characters of Z85
     route: bytes  # identifies the connection to its ROUTER socket
@@ -177,7 +177,7 @@ class ReplicationServer:
         return _send(self._bulk, [peer.route, *pack_message(header, payload, peer.version)])
 
     def send_ack(self, peer: Peer, ack: Ack, *, session: int, term: int) -> None:
-        """Acknowledge a part to a peer that `on_bulk` was called with. If its queue is full, each tick retries."""
+        """Send the ack of a part on `peer`, a bulk connection. If its send queue is full, the server retries later."""
         self._confirm(peer, Header(Kind.ACK, session, term, ack.epoch, ack.part, flags=FLAG * ack.final))
 
     @property
@@ -212,7 +212,8 @@ class ReplicationServer:
                     on_readable()
 
     def _receive_bulk(self, started_ns: int) -> None:
-        """Receive a batch of bulk frames, and further batches for as long as the iteration's other work has taken.
+        """Receive bulk frames in batches: at least one, and more until they have used as much CPU time as the rest of
+        this iteration of the server's loop.
 
         `started_ns` is the thread's CPU time at the start of the iteration. With only one batch, a host that is short
         of CPU time would spend it all on ticks and heartbeats.
@@ -233,7 +234,9 @@ class ReplicationServer:
             self._posted.popleft()()
 
     def _receive(self, socket: Socket, channel: Channel, limit: int) -> bool:
-        """Pass the pending messages of one port to their callback, up to `limit` frames. Return True at the limit."""
+        """Pass a socket's waiting messages to `on_control` or `on_bulk`, until `limit` frames are read. Return whether
+        `limit` was reached, so that more may be waiting.
+        """
         while limit > 0 and is_readable(socket):
             route, *parts = receive_message(socket)
             limit -= max(1, len(parts[0]) // HEADER_BYTES)  # even a small frame may decompress to 1 MiB
@@ -255,7 +258,9 @@ class ReplicationServer:
         return limit <= 0
 
     def _dispatch(self, peer: Peer, parts: Sequence[BytesLike], channel: Channel) -> None:
-        """Pass one message to its callback. Raises FrameError."""
+        """Decode one message, and pass it to `on_control` or `on_bulk`. A heartbeat is kept for later delivery, and
+        replaces an undelivered one of its connection and session. Raises FrameError.
+        """
         if channel is Channel.CONTROL_TO_SECONDARY:
             header, payload = unpack_message(parts, channel)
             if isinstance(message := decode_payload(header, payload), Heartbeat):
@@ -305,7 +310,7 @@ class ReplicationServer:
         return first
 
     def _failed(self, error: BaseException) -> None:
-        """Make run() raise this error, which has ended the authenticator or a listener. Called on that thread."""
+        """Make run() raise `error`. The authenticator's thread or a listener's thread calls this when it fails."""
         self._failure = error
         self._wake.set()
 

@@ -58,7 +58,9 @@ class ControlSession:
         storage_responds: Callable[[], bool] = lambda: False,
         awaits_storage: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`fitness` and `storage_responds` return what the next heartbeat reports, `awaits_storage` the next HELLO."""
+        """`heartbeat_ns` is the time between two heartbeats. `fitness` and `storage_responds` supply the fields of
+        those names for each Heartbeat, and `awaits_storage` for each Hello.
+        """
         self._fitness, self._storage_responds, self._awaits_storage = fitness, storage_responds, awaits_storage
         self._heartbeat_ns = self._period_ns = heartbeat_ns  # the usual time between two heartbeats, and the last
         self._hello: Hello | None = None
@@ -126,7 +128,7 @@ class ControlSession:
         self._connected = False
 
     def abandon_connection(self) -> None:
-        """Record that the caller closes a connection that has timed_out(). The next one gets twice the timeout."""
+        """Record that the caller closes the connection because timed_out() is true. This doubles the reply timeout."""
         self._connected = False
         self._set_timeout(2 * self._timeout_ns)
 
@@ -140,7 +142,9 @@ class ControlSession:
         return now - self._received_at >= self._timeout_ns
 
     def due(self, now: int, progress: LoopProgress) -> Hello | Heartbeat | None:
-        """Return the next message that is due, or None. The caller then calls sent() or blocked(), and this again."""
+        """Return the HELLO or heartbeat that must be sent `now`, or None. The caller reports its attempt to send with
+        sent() or blocked(), and repeats this call until it returns None.
+        """
         if not self._connected or self._hello is None or self._refused:
             return None
         if self._hello_at is not None and now >= self._hello_at:
@@ -190,8 +194,10 @@ class ControlSession:
         return max(0, due - now)
 
     def received(self, parts: Sequence[BytesLike], now: int) -> Message | None:
-        """Decode a received message, and update the timers. Returns None if it belongs to another session or term,
-        or only negotiates the version. A secondary without a common version counts as refusing. Raises FrameError.
+        """Decode a message from the secondary, and update the session's state and timers. Raises FrameError.
+
+        Returns None for a message of another session or term, and for one that only negotiates the protocol version.
+        Returns a Refused if the hosts have no version in common.
         """
         # Allow twice this message's delay, because the next one may be slower. Shrink the timeout by elapsed time and
         # not per message, because a host that has stalled sends many replies in a burst.

@@ -135,8 +135,8 @@ def new_context(bulk_threads: int = 1) -> Context:
 
 
 def raise_file_limit() -> int:
-    """Raise the descriptor limit to the hard limit, and return it. A flood can open thousands of connections
-    before the kernel drops it.
+    """Raise this process's soft limit of open files to its hard limit, and return that. An attacker can open thousands
+    of connections before the rate limit takes effect.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -192,7 +192,7 @@ def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic
 
 
 def router(context: Context, keys: KeyPair, traffic: Traffic) -> Socket:
-    """Create the socket of a Listener, which binds it."""
+    """Create the secondary's ROUTER socket for one port, which accepts only authenticated peers. It is unbound."""
     socket = context.socket(zmq.ROUTER)
     _common(socket, keys, traffic, HANDSHAKE_MS)
     socket.setsockopt(zmq.CURVE_SERVER, 1)

@@ -57,7 +57,7 @@ class SupervisorLink:
         return dealer(self._context, self._endpoint, self._keys)
 
     def send(self, message: FromPrimary) -> bool:
-        """Send a message, over a new connection if the old one has brought no answer for too long.
+        """Send a message to the secondary. Reconnect first if earlier messages have been unanswered for too long.
 
         One copy is sent over each link. That may reorder messages, which is harmless, because they are repeated anyway.
         Returns False if there is no connection: the message is then dropped.
@@ -82,8 +82,8 @@ class SupervisorLink:
     def receive(self) -> list[Message]:
         """Return the received messages of this session, without blocking.
 
-        Malformed messages are dropped. So is a REFUSED whose term is not later than the session's: the guest that the
-        secondary promoted in that term may be the one that now runs here.
+        Malformed messages are dropped. So is a REFUSED unless its term is later than the session's: a REFUSED of an
+        earlier or equal term may report the failover that started this very guest, and not a new one.
         """
         found: list[Message] = []
         while True:

@@ -32,7 +32,7 @@ class VersionRange(NamedTuple):
 
 
 class AddedField(NamedTuple):
-    """A field of a JSON payload that a supported version does not have."""
+    """A field that a later protocol version has added to a JSON message, and that an older supported version lacks."""
 
     version: int  # the first that has it
     kind: str  # the name of the message's Kind
@@ -57,7 +57,7 @@ def has_kind(kind: str, version: int) -> bool:
 
 
 def downgrade(document: dict[str, Any], kind: str, version: int) -> None:
-    """Remove the fields that `version` does not have from a JSON payload."""
+    """Convert a JSON message of this `kind` to an older protocol `version` in place, by removing the later fields."""
     for parent, field in _missing_fields(document, kind, version):
         del parent[field.path[-1]]
 
@@ -92,8 +92,8 @@ def notice() -> bytes:
 
 
 def negotiate(parts: Sequence[bytes | bytearray | memoryview]) -> int | None:
-    """Return the highest common version if a received message is a notice(), and otherwise None. Raises
-    IncompatibleVersionError.
+    """If `parts` is the secondary's VERSIONS notice, return the highest protocol version that both hosts support, and
+    otherwise None. Raises IncompatibleVersionError if they have none in common.
     """
     if len(parts) != 1 or memoryview(parts[0]).nbytes != _NOTICE.size or version_of(parts[0]) != 0:
         return None

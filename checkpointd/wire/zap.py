@@ -66,7 +66,9 @@ class Authenticator:
         self._thread.start()
 
     def reload(self) -> None:
-        """Request that the thread reread changed keys and update `addresses`. Thread-safe, and does not wait."""
+        """Make the authenticator's thread reread changed key files, and update the peers' known IP `addresses`.
+        Thread-safe, and does not wait.
+        """
         self._wake.set()
 
     def close(self) -> None:

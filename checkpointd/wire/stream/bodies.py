@@ -169,7 +169,7 @@ class MsrPolicy:
 
 @dataclass(frozen=True, slots=True)
 class DirtyPfnList:
-    """CHECKPOINT_DIRTY_PFN_LIST: the pages that COLO's second guest, on the secondary, has written, in any order."""
+    """CHECKPOINT_DIRTY_PFN_LIST: the pfns of the pages that COLO's secondary VM has written, in any order."""
 
     pfns: tuple[int, ...]
 
@@ -223,21 +223,22 @@ class PageData:
 
 @dataclass(frozen=True, slots=True)
 class PageCounts:
-    """How many entries of each type a run of pfn words holds."""
+    """The number of entries of each page type in a PAGE_DATA record, or in a part of one."""
 
     types: dict[int, int]  # type (0-15) -> number of entries; only the types that occur
     reserved: bool  # some entry has a reserved bit set (59-52)
 
     @property
     def pages(self) -> int:
-        """How many entries have a page, because their type has data."""
+        """The number of PAGE_DATA entries whose page type is one that comes with the page's content."""
         return sum(count for kind, count in self.types.items() if kind in TYPES_WITH_DATA)
 
 
 def count_pages(words: memoryview) -> PageCounts:
-    """Count entries by type without creating a Python integer per word: a record may have 16 million.
+    """Count the entries of a PAGE_DATA record by page type. `words` has a u64 for each, with its pfn and type.
 
-    Words are little endian. Byte 7 has the type and reserved bits 59-56, and the upper half of byte 6 has bits 55-52.
+    A record may have 16 million, so only two bytes of each little-endian word are read: byte 7 has the type and the
+    reserved bits 59-56, and the upper half of byte 6 has bits 55-52.
     """
     top = words[7::8].tobytes()
     types = {kind: count for kind in range(16) if (count := top.count(kind << 4))}
@@ -298,7 +299,9 @@ def _unpack(form: struct.Struct, data: BytesLike, name: str) -> tuple[int, ...]:
 
 
 def _head(body: BytesLike, unit: int, name: str) -> tuple[int, int]:
-    """Return the two u32 that begin many bodies. Raises StreamError unless a multiple of `unit` bytes follows them."""
+    """Return the first two u32 of a record's body. Raises StreamError, with the record's `name`, unless a multiple of
+    `unit` bytes follows them.
+    """
     if len(body) < 8 or (len(body) - 8) % unit:
         raise StreamError(f"{name} has {len(body)} bytes, not 8 and a multiple of {unit}")
     first, second = RECORD_HEADER.unpack_from(body)

@@ -15,8 +15,8 @@ from checkpointd.wire.stream.records import OPTIONAL, V3_ONLY, ImageHeader, Laye
 
 
 class Converter:
-    """Converts one stream: convert() takes each header and record in order, and yields what to write in its place. The
-    stream must be valid.
+    """Converts a valid libxc stream to `version` 2 or 3. convert() takes each header and record in order, and yields
+    what to write in its place.
     """
 
     def __init__(self, version: int | None) -> None:

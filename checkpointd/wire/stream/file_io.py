@@ -49,7 +49,7 @@ def _open(path: str) -> BinaryIO:
 
 
 def _decompressed(pieces: Iterator[bytes], path: str) -> Iterator[bytes]:
-    """Decompress frames until the input ends. A truncated frame is an error."""
+    """Yield the decompressed content of the zstd data in `pieces`. Raises StreamError if it is damaged or truncated."""
     import zstandard  # imported lazily, for startup time
 
     decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW)
@@ -78,9 +78,9 @@ def _decompressed(pieces: Iterator[bytes], path: str) -> Iterator[bytes]:
 
 @contextlib.contextmanager
 def replacing(path: str, *, exist_ok: bool = True) -> Iterator[Sink]:
-    """Yield a file for the new content of `path`, which replaces the old content only if the block ends without an
-    error. Raises UsageError if that is neither empty nor a stream, because it may be a volume. Without
-    `exist_ok`, it also does if any file has the name when the content is complete.
+    """Yield a file whose content replaces that of `path` if the block ends without an error. Raises UsageError if
+    `path` exists and is neither empty nor a migration stream, because it may be a volume. With `exist_ok` false, raises
+    UsageError if any file exists at `path` when the block ends.
 
     The new content is on stable storage before it gets the name. A new file is readable by its owner only, because it
     may hold a guest's memory; an existing one keeps its mode. `-` is standard output, which cannot be rolled back.

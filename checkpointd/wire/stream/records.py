@@ -31,7 +31,7 @@ OPTIONAL = 1 << 31  # type bit: a receiver skips the record if its type is unkno
 
 
 class Layer(StrEnum):
-    """The formats of a stream. They are nested, the outermost is first here; a libxc stream may also come alone."""
+    """The nested formats of a migration stream, from the outermost to the innermost. libxc may also occur alone."""
 
     XL = "xl"
     LIBXL = "libxl"

@@ -38,8 +38,8 @@ CHECKPOINT_END = record(LibxlType.CHECKPOINT_END)
 
 
 def seal(devices: BytesLike) -> bytes:
-    """Return the records that end an epoch. A pipe to xl must get all of them or none: xl loops forever if its input
-    ends between them (Xen 4.17 to 4.20).
+    """Return the records that end an epoch: CHECKPOINT, `devices` (the device model's record, if any), CHECKPOINT_END.
+    A pipe to xl must get all of them or none: xl loops forever if its input ends between them (Xen 4.17 to 4.20).
     """
     return b"".join((CHECKPOINT, devices, CHECKPOINT_END))
 
@@ -66,7 +66,7 @@ class RemusStream:
         self._write(b"".join((xl, libxl, static_records)))
 
     def pages(self, page_data: BytesLike) -> None:
-        """Write a complete PAGE_DATA record as it was staged."""
+        """Write a complete PAGE_DATA record unchanged. Raises StreamError unless it has 1 to BATCH_MAX entries."""
         kind, _ = RECORD_HEADER.unpack_from(page_data)
         count, _ = RECORD_HEADER.unpack_from(page_data, RECORD_HEADER.size)
         if kind != RecordType.PAGE_DATA or not 0 < count <= BATCH_MAX:
@@ -84,25 +84,29 @@ class RemusStream:
             self._write(ZEROS[:nbytes])
 
     def unpopulated(self, words: BytesLike) -> None:
-        """Write pfns without memory, as words of the types XTAB and BROKEN. A receiver of Xen keeps the page that it
-        has for such a pfn; the guest cannot reach it.
+        """Write PAGE_DATA records for pfns that have no memory. `words` has a u64 for each, of the type XTAB or BROKEN.
+        If Xen's receiver already has a page for such a pfn, it keeps it, but the guest cannot reach it.
         """
         for batch in _batches(words, BATCH_MAX):
             self._write(_head(batch, 0))
 
     def end_epoch(self, context: BytesLike, devices: BytesLike = b"") -> None:
-        """Write the records that complete an epoch."""
+        """Complete an epoch: write `context`, the records that follow its pages (such as the CPU state), and then
+        `devices`, the device model's record if there is one, between CHECKPOINT and CHECKPOINT_END.
+        """
         check_tail(context)
         self._write(b"".join((context, seal(devices))))
 
     def end(self, context: BytesLike, devices: BytesLike = b"") -> None:
-        """End the stream as a plain image: write the last `context` and `devices` records, and the END records."""
+        """End the stream as a plain image: write `context`, the records that follow the pages (such as the CPU state),
+        libxc's END, `devices` (the device model's record, if any), and libxl's END.
+        """
         check_tail(context)
         self._write(b"".join((context, record(RecordType.END), devices, record(LibxlType.END))))
 
 
 def _head(words: memoryview, page_bytes: int) -> bytes:
-    """Return the start of a PAGE_DATA record, up to its pages. Its length is a multiple of 8."""
+    """Return a PAGE_DATA record for the pfn `words`, without the `page_bytes` of pages that must follow it."""
     body = page_data_head(words)
     return record_header(RecordType.PAGE_DATA, len(body) + page_bytes) + body
 

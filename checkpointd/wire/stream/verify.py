@@ -261,7 +261,9 @@ class _LibxcOrder:
                     found(NOTE, position, "occurs a second time; Xen's sender sends one")
 
     def _learn(self, position: Position, record: Record) -> None:
-        """Store what later rules need, and check the pfns of PAGE_DATA against the p2m."""
+        """Store a PV guest's word size, highest pfn or presence of vcpu 0 if `record` has it, for later checks. Report
+        an error if `record` is PAGE_DATA with a pfn beyond that highest one.
+        """
         body = record.body
         if record.type == RecordType.X86_PV_INFO and len(body) == 8:
             self._guest_width = body[0]

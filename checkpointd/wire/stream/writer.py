@@ -46,7 +46,7 @@ def headers(domain_type: int, *, version: int = 3, xen: tuple[int, int] = (4, 17
 
 def record_header(record_type: int, length: int) -> bytes:
     """Return the 8 bytes that begin a record. `length` is that of the body, without padding. Raises StreamError if the
-    record would be over the limit.
+    padded body would exceed RECORD_MAX bytes.
     """
     if length + padding_of(length) > RECORD_MAX:
         raise StreamError(f"a record of {length} bytes is over the limit of {RECORD_MAX}")
