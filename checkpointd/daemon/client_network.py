@@ -93,8 +93,9 @@ class ClientNetworkTest(Closing):
         return Evidence(Condition.OK, host_only.check(self._attachments, interfaces)) if result.ok else result
 
     def _probe(self, address: str) -> Evidence:
-        """Collect the replies from the probe address, send it the next request, and return whether it is reachable. The
-        limits count unanswered requests and not time, so that a busy host does not mistake its own delay for a loss.
+        """Collect the replies from `address`, send it the next probe, and return whether it is reachable. Failure is
+        judged by the count of unanswered probes, not by time, so that a busy host does not mistake its own delay for a
+        loss.
         """
         for bridge in self._network.uplinked or ("",):
             if bridge not in self._probes:
@@ -140,7 +141,9 @@ class ClientNetworkMonitor(Closing):
         self._probe: Probe | None = None
 
     def follow(self, attachments: Sequence[Attachment], network: ClientNetwork) -> None:
-        """Probe this network from now on. A guest without a network needs no thread."""
+        """Start to test the network of a guest with these `attachments` and settings, in place of any earlier test.
+        Does nothing if both are unchanged. Without an attachment or a probe address, no test runs.
+        """
         if (attachments, network) == self._subject:
             return
         self.close()

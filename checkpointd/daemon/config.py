@@ -337,7 +337,7 @@ class PrimaryOptions(CommonOptions):
 
     @property
     def effective_max_interval(self) -> int:
-        """--max-interval in ns, or its default for the mode."""
+        """The value of --max-interval in ns, or if it is unset, the default for --mode (Remus or COLO)."""
         return self.max_interval or DEFAULT_MAX_INTERVAL[self.mode or "remus"]
 
     @property

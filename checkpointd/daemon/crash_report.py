@@ -34,8 +34,8 @@ _Entry = tuple[int, float, object, tuple[object, ...], str]  # sequence number, 
 
 
 class EventTrace:
-    """Records the recent events of a state machine with their instructions. Routine events, such as ticks and
-    measurements, have a separate limit for each type, so that they displace no others.
+    """Records a state machine's recent events and the resulting instructions, for crash reports. Routine events, such
+    as ticks, are kept in a separate bounded queue for each type, so that they displace no others.
     """
 
     def __init__(self) -> None:

@@ -63,7 +63,7 @@ class EventHook(Closing):
         self._poller.stop(CLOSE_TIMEOUT)
 
     def poll(self) -> float:
-        """Run the program for each new event, and return the seconds until the next call. May block."""
+        """Run the operator's hook for each new history event, and return the seconds until the next poll. May block."""
         try:
             self._pass_new_events()
             self._is_unreadable = False
@@ -151,8 +151,8 @@ class EventHook(Closing):
             return {}
 
     def _store(self) -> None:
-        """Store durably which events the program has received. This does not use util/atomic.py, which would take the
-        space that is reserved for ownership records.
+        """Store durably the last history event of each file that the operator's hook has received. This does not use
+        util/atomic.py, which would take the disk space that is reserved for ownership records.
         """
         new = self._state_dir / f"{POSITIONS}.new"
         with new.open("wb") as file:

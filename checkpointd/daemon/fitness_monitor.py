@@ -63,8 +63,9 @@ class Probe:
         self._poller.stop(CLOSE_TIMEOUT if (self._running_ns or 0) < DEADLINE_NS else 0)
 
     def evidence(self) -> Evidence:
-        """Return the result of the last test, or the `hung` result if the running test has exceeded its deadline. An ok
-        result that is outdated becomes UNKNOWN. Call this at least once a second, because the calls time the test.
+        """Return the result of the last test, or UNKNOWN if it was ok but is outdated. Return the constructor's `hung`
+        value once the current test has run for DEADLINE_NS. Call this at least once a second: that time is summed over
+        the calls, and long gaps between them count only in part.
         """
         with self._lock:
             now_ns = self._clock()
@@ -118,7 +119,7 @@ class FitnessMonitor:
         return Fitness(storage(), state_directory(), client_network(), device_model())
 
     def report(self, fitness: Fitness, guest: str, alarm: Callable[[Problem], object]) -> None:
-        """Raise one alarm for each resource that has newly failed, and log each recovery. Event loop only."""
+        """Call `alarm` for each resource that has newly failed in `fitness`, and log each recovery. Not thread-safe."""
         for resource, evidence in fitness.by_resource().items():
             if evidence.failed and evidence.problem and resource not in self._failed:
                 self._failed.add(resource)

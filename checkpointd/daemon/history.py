@@ -231,7 +231,6 @@ def _events(current: Path) -> Iterator[StateChange]:
 
 
 def _latest(events: Iterable[StateChange]) -> list[StateChange]:
-    """Return the last KEPT events in the order of writing, and not by time, because the clock can be set back."""
     return [*events][-KEPT:]
 
 

@@ -98,8 +98,8 @@ def load(
     environ: Mapping[str, str] = os.environ,
     overrides: Mapping[str, str] | None = None,
 ) -> OptionsT:
-    """Parse the options of a role, as options.load() does. If that fails with the configuration file, use the file's
-    last valid copy. Raises the original UsageError if there is no copy, or if it fails too.
+    """Parse a role's options from `overrides`, flags, environment and configuration file. If that fails, retry with the
+    file's last valid copy. Raises the original UsageError if there is no copy, or if the retry fails too.
     """
     file = options.file_of(args, environ)
     try:
@@ -114,8 +114,8 @@ def load(
 def configured(key: str, file: Path | None = None) -> dict[str, Any]:
     """Return the value of `key` in each table of the configuration file that has it, by the table's name.
 
-    If the file is invalid, its last valid copy is used, or else the file as it is. Raises UsageError if there is no
-    copy, and the file is unreadable, or contains `key` and is not TOML.
+    If the file is invalid, its last valid copy is read instead. Without such a copy, the invalid file is read anyway;
+    UsageError is then raised if it is unreadable, or if it contains `key` and is not TOML.
     """
     if (file := file or paths.config_file()) is None:
         return {}
@@ -151,7 +151,7 @@ def run_dir(file: Path | None = None) -> Path:
 
 
 def timeout_factor() -> int:
-    """Return this host's timeout-factor, for a command that waits for agents or etcd. Raises UsageError."""
+    """Return the option timeout-factor, which multiplies the cluster's timeouts on a slow host. Raises UsageError."""
     return load(AgentOptions, argparse.Namespace()).timeout_factor
 
 

@@ -41,7 +41,9 @@ class StopRequest:
 
 @contextmanager
 def stop_on_signal(consequence: str, reload: Callable[[], None] | None = None) -> Iterator[StopRequest]:
-    """Yield a StopRequest that SIGTERM or SIGINT triggers. For the arguments, see shutdown_on_signal()."""
+    """Yield a StopRequest that SIGTERM or SIGINT triggers. The signal is logged with the text `consequence`. SIGHUP
+    calls `reload`, or is ignored if that is None.
+    """
     stop = StopRequest()
     with signals.shutdown_on_signal(stop.request, consequence, reload):
         yield stop
@@ -59,10 +61,11 @@ def serve(
     ready: Callable[[], list[str]],
     commands: Handlers,
 ) -> None:
-    """Accept commands, serve HTTP, and list this daemon in the run directory, until `stack` ends.
+    """Start a daemon's control socket and HTTP server, and register the daemon in the run directory, until `stack`
+    ends. `commands` handles the socket's requests, `metrics` supplies /metrics, and `ready` the failures of /readyz.
 
-    HTTP is optional, and any local user can take its port. If `address` is unavailable, serve on a free port of the
-    same host; if that fails too, run without HTTP. The agent reads the metrics through the control socket anyway.
+    Any local user can take the HTTP port. If `address` is unavailable, serve on a free port of the same host; if that
+    fails too, run without HTTP. The agent reads the metrics through the control socket anyway.
     """
     if can_swap():
         log.info("Guests' data in child processes can reach swap. The systemd unit prevents that, with cgroup v2.")

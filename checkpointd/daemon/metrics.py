@@ -60,10 +60,10 @@ MetricT = TypeVar("MetricT", Counter, Gauge)
 
 
 class LabelledRegistry(CollectorRegistry):
-    """A registry that replaces each sample's labels by the result of `labelled`, which adds the identifying ones.
+    """A Prometheus registry that passes each sample's labels through `labelled`, to add those such as `role`.
 
-    Gauges with the value NEVER are omitted, because 0 would read as 1970. So are the `_created` samples of counters,
-    which Prometheus does not use.
+    It omits timestamp gauges whose event has not occurred (value NEVER), because 0 would read as 1970. It also omits
+    the `_created` samples of counters, which Prometheus does not use.
     """
 
     def __init__(self, labelled: Callable[[Mapping[str, str]], dict[str, str]]) -> None:
@@ -113,7 +113,7 @@ class Metrics:
         self.registry = LabelledRegistry(self.labelled)
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
-        """Return all labels of a sample, given the `labels` of its series."""
+        """Return a sample's `labels`. A subclass adds those that identify the daemon or the guest."""
         return dict(labels)
 
     def describe_process(self) -> None:
@@ -170,7 +170,7 @@ class GuestMetrics(Metrics, Generic[Status]):
         self._read_snapshot = read
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the series that are derived from the snapshot."""
+        """Yield the metrics that each scrape derives from the guest's latest status snapshot, such as its state."""
         snapshot = self._read_snapshot()
         state = snapshot.status.state if snapshot else self._states[0]
         protected, since = self._protection.observe(snapshot) if snapshot else (None, NEVER)
@@ -234,7 +234,9 @@ class GuestMetrics(Metrics, Generic[Status]):
 
 
 def each(metric: MetricT, values: Sequence[str]) -> dict[str, MetricT]:
-    """Create the child of `metric` for every label value in advance, so that no scrape misses one."""
+    """Create the series of `metric` for each value of its label, so that all are exported at once. Return them by
+    value.
+    """
     return {value: metric.labels(value) for value in values}
 
 
@@ -644,7 +646,7 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
         self._mismatches.inc(mismatches)
 
     def follow_split_brain(self, unresolved: Callable[[], bool]) -> None:
-        """Register the function that each scrape calls to check whether the guest's record has a split brain."""
+        """Register `unresolved`, which each scrape calls for whether the guest's ownership record has a split brain."""
         self._split_brain.set_function(unresolved)
 
     def failover(self, reason: str, nanoseconds: int | None = None) -> None:

@@ -133,7 +133,8 @@ def setting(
     kind: ValueType, default: str | Callable[[], Any], text: str, *, advanced: bool = False, reloadable: bool = False
 ) -> Any:
     """Return the dataclass field of an option, with `text` as its help. `default` is text as an operator would type it
-    (empty for None), or a function that returns the value. For the keywords, see Setting.
+    (empty for None), or a function that returns the value. --help omits an `advanced` option. A running primary applies
+    changes of a `reloadable` one.
     """
     if callable(default):
         row = Setting(kind, text, str(default()), advanced=advanced, reloadable=reloadable)
@@ -393,7 +394,7 @@ def name_of(field_name: str) -> str:
 
 
 def argument_of(field_name: str) -> str:
-    """Return a field as the command line has it: ``--ack-timeout``, or ``GUEST``."""
+    """Return the command-line name of an option's field, such as ``--ack-timeout`` or the positional ``GUEST``."""
     return field_name.upper() if field_name == POSITIONAL else f"--{name_of(field_name)}"
 
 
@@ -425,7 +426,8 @@ def add_arguments(
 ) -> None:
     """Add the flags of a role to `parser`. Values stay strings, so that load() can report all errors together.
 
-    `everyday`: the fields that --help shows first, in this order. `others`: the further ones with a flag; None: all.
+    `everyday` names the fields that --help lists first, in this order. Of the remaining fields, those in `others` get a
+    flag under "other options"; all of them do if `others` is None.
     """
     table = rows(cls)
     for name in everyday:
@@ -439,7 +441,7 @@ def add_arguments(
 
 
 def add_argument(group: argparse._ActionsContainer, name: str, row: Setting) -> None:
-    """Add the argument of the option with this field name. Its value stays a string."""
+    """Add the option `row`, whose field is `name`, to an argparse `group`. argparse leaves its value a string."""
     if name == POSITIONAL:
         group.add_argument(name, nargs="?", metavar=row.kind.metavar, help=row.help)
         return
@@ -493,10 +495,11 @@ def load(
     overrides: Mapping[str, str] | None = None,
     content: str | None = None,
 ) -> OptionsT:
-    """Parse the options of a role. Raises one UsageError that lists all errors, each with its source.
+    """Parse a role's options from flags (`args`), environment and configuration file, in that order of precedence.
+    Raises one UsageError that lists all errors, each with its source.
 
-    Each of `overrides`, by option name, replaces the flag and the variable. An empty one only removes them.
-    `content` replaces that of the file.
+    `overrides` maps option names to values that replace their flags and variables; an empty value only removes those.
+    If `content` is given, it is used as the text of the configuration file.
     """
     table, errors = rows(cls), OptionErrors()
     for flag in getattr(args, "unknown", ()):
@@ -526,7 +529,7 @@ def load(
 
 
 def file_of(args: argparse.Namespace, environ: Mapping[str, str] = os.environ) -> Path | None:
-    """Return the configuration file of a command; None: it has none."""
+    """Return the path of the configuration file: --config, or else paths.config_file(). None: neither names one."""
     return Path(given) if (given := getattr(args, "config", None)) else paths.config_file(environ)
 
 
@@ -572,8 +575,8 @@ def initial_overrides(environ: Mapping[str, str] = os.environ) -> dict[str, str]
 
 
 def _check_variables(environ: Mapping[str, str], options: set[str], errors: OptionErrors) -> None:
-    """Report unknown variables that have our prefix. A typing error would otherwise leave an option, such as the fence
-    command, at its default.
+    """Add an error for each CHECKPOINTD_ environment variable that is unknown. A typing error would otherwise leave an
+    option, such as the fence command, at its default.
     """
     known = {ENVIRONMENT_PREFIX + name.upper() for name in (*options, *NON_OPTIONS, OVERRIDES)}
     test_prefixes = tuple(ENVIRONMENT_PREFIX + prefix for prefix in TEST_PREFIXES)

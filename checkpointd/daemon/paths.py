@@ -47,8 +47,8 @@ def values_of(document: Mapping[str, Any], key: str) -> dict[str, Any]:
 
 
 def host_directory(key: str, values: Mapping[str, Any]) -> Path | None:
-    """Return the one directory that the configuration file sets for `key`, such as `state-dir`, or None. `values` is
-    the result of values_of(). Raises UsageError if a value is not a path, or if the tables disagree.
+    """Return the directory that the configuration file sets for `key`, such as `state-dir`, or None if it is unset.
+    `values` has the value of `key` by TOML table. Raises UsageError if one is not a path, or if they differ.
     """
     if not all(isinstance(value, str) and value and "\0" not in value for value in values.values()):
         raise UsageError(f"{key} in the configuration file is not a path. Set it to a directory name in quotes.")

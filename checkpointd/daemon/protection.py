@@ -35,7 +35,7 @@ STANDBY_SLOW: Final = Problem(
 
 
 def worst(verdicts: Iterable[Verdict]) -> Verdict:
-    """Return the verdict with the worst state. Of several, return the first with a problem, or else the first."""
+    """Return the verdict with the worst guest state. Among equals, prefer the first one that names a problem."""
     return min(verdicts, key=lambda verdict: (list(GuestState).index(verdict[0]), verdict[1] is None))
 
 
@@ -49,7 +49,9 @@ def combined_verdict(primary: Verdict, replica: Verdict) -> Verdict:
 
 
 def fitness_verdicts(role: Literal["owner", "standby"], fitness: Fitness) -> Iterator[Verdict]:
-    """Yield a verdict for each resource of the host in this role that is not known to work."""
+    """Yield a verdict (guest state, problem) for each resource in a host's `fitness` that has failed or lacks evidence.
+    `role` is that host's role for the guest.
+    """
     for resource, evidence in fitness.by_resource().items():
         if evidence.ok:
             continue

@@ -75,7 +75,7 @@ class Registration(Closing):
         temporary.rename(self.path)  # atomic for readers
 
     def close(self) -> None:
-        """Remove the entry, unless a successor has written its own. Idempotent."""
+        """Remove this daemon's file from the run directory, unless a later daemon has overwritten it. Idempotent."""
         if _read(self.path) == self.entry:
             self.path.unlink(missing_ok=True)
 

@@ -23,7 +23,7 @@ def advice(state: str) -> str:
 
 
 def sections() -> dict[str, str]:
-    """Return the sections of the chapter "Procedures", by title."""
+    """Return the text of each section in the runbook's chapter "Procedures", by the section's title."""
     chapter = FILE.read_text(encoding="utf-8").partition("\n## Procedures\n")[2]
     return {part.partition("\n")[0]: part for part in re.split(r"^### ", chapter, flags=re.MULTILINE)[1:]}
 

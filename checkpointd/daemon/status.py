@@ -83,7 +83,7 @@ class GuestStatus:
 
     @property
     def verdict(self) -> Verdict:
-        """The state of the guest, as far as this role can determine it."""
+        """The guest's overall state and the problem that causes it, if any, as far as this daemon can determine."""
         own, (owner, standby) = self._replication_verdict(), self.owner_and_standby()
         hosts = [*fitness_verdicts("owner", owner), *fitness_verdicts("standby", standby)]
         if own[0] is GuestState.PROTECTED:
@@ -100,8 +100,8 @@ class GuestStatus:
     def fault(self) -> Problem | None:
         """Why the guest is not protected although it should be, or None. `/readyz` and the metrics use this.
 
-        In a replication state that normally protects the guest, this includes the faults of both hosts and of the peer.
-        In any other state it is `not_ready`.
+        In a replication state that normally protects the guest, the result covers the fitness of both hosts and the
+        peer's readiness. In any other state, it is only this daemon's own problem, the field `not_ready`.
         """
         state, problem = self.verdict
         is_replicating = GUEST_STATES[self.state] is GuestState.PROTECTED
@@ -185,7 +185,7 @@ class SyncStatus:
 
     @property
     def note(self) -> str:
-        """The place in the queue, or the speed, as a sentence. Empty while the speed is unknown."""
+        """A sentence with the sync's place in the queue, or its remaining time and speed. Empty if unknown."""
         if self.ahead_on_standby:
             return queued_note(self.ahead_on_standby, "standby")
         if self.ahead_on_owner:
@@ -232,7 +232,7 @@ class LinkStatus:
 
 
 class LatencyLimit(StrEnum):
-    """What determines how long a guest's output waits."""
+    """The factor that currently determines how long a guest's output is buffered."""
 
     CHECKPOINT = "checkpoint"  # the duration of one checkpoint, up to its ack
     MAX_OVERHEAD = "max-overhead"  # the guest has spent its part of the budget
@@ -243,7 +243,7 @@ class LatencyLimit(StrEnum):
 
 
 class ThrottleCause(StrEnum):
-    """What a throttled guest changes faster than it can be replicated."""
+    """The kind of data that a throttled guest writes faster than it can be replicated."""
 
     MEMORY = "memory"
     DISKS = "disks"
@@ -450,7 +450,9 @@ class ReplicaStatus(GuestStatus):
 
     @property
     def failed_drill(self) -> DrillResult | None:
-        """The last drill if it has failed, unless this host no longer has a replica with which one could pass."""
+        """The result of the last drill if it failed, and otherwise None. Also None outside the state `standby`, in
+        which alone a new drill could clear the failure.
+        """
         drill = self.last_drill
         return drill if drill and drill.problem and self.state is SecondaryState.STANDBY else None
 

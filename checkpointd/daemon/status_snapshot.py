@@ -29,10 +29,12 @@ HUNG: Final = Problem(
 
 
 class StatusSource(Protocol[Status]):
-    """The methods of a driver that update its last snapshot for a reader. Thread-safe and non-blocking."""
+    """The interface through which a reader of a status snapshot gets current values from the driver that published it.
+    Thread-safe and non-blocking.
+    """
 
     def add_measurements(self, status: Status, age_ns: int) -> Status:
-        """Return a copy of `status`, which was published `age_ns` ago, with the current ages and statistics."""
+        """Return a copy of `status`, which was published `age_ns` ago, with up-to-date durations and statistics."""
 
     def unpublished_problem(self) -> Problem | None:
         """Return why the guest is not protected at this moment, or None. Unlike the snapshot's `not_ready`, the result
@@ -58,10 +60,10 @@ class StatusSnapshot(Generic[Status]):
         return self.published_ns + self.peer_timeout_ns + HUNG_NS
 
     def read(self, now_ns: int, alarms: int) -> Self:
-        """Return a copy of this snapshot with current measurements. `alarms`: the current number of alarms raised.
+        """Return a copy of this snapshot with its durations and statistics updated to `now_ns`.
 
-        A driver that hangs must not hide a problem. So if the snapshot is overdue, the copy also has the driver's
-        current problem and `alarms`.
+        A snapshot older than OVERDUE_NS suggests that its driver hangs, which must not hide a problem. The copy then
+        also gets the driver's current problem, and `alarms`, the current count of alarms.
         """
         age_ns = now_ns - self.published_ns
         status = replace(
@@ -94,8 +96,8 @@ def protection_since(previous: StatusSnapshot[Status] | None, status: Status) ->
 class ProtectionTimer:
     """Tracks since when a guest has been protected or unprotected, for the metrics. Thread-safe.
 
-    Evidence expires without an event, and a driver that hangs publishes nothing. So if the protection changes while the
-    replication state does not, the change gets the time of the first scrape that finds it.
+    If the protection changes together with the replication state, the time of that transition is used. Otherwise, as
+    when evidence expires or a driver hangs, the time is that of the first scrape that finds the change.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -119,5 +121,5 @@ class ProtectionTimer:
 
 
 def aged(duration_ns: int | None, age_ns: int) -> int | None:
-    """Return the present value of a running duration that was published `age_ns` ago."""
+    """Return `duration_ns` + `age_ns`, which updates a duration that was published `age_ns` ago. None stays None."""
     return None if duration_ns is None else duration_ns + age_ns

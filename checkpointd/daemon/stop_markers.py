@@ -25,7 +25,7 @@ def remove(run_dir: Path, uuid: str) -> None:
 
 
 def recent(run_dir: Path, now: float) -> list[str]:
-    """Return the UUIDs of the guests whose marker is valid at the Unix time `now`."""
+    """Return the UUIDs of guests whose protection was ended on purpose within VALID_FOR s of the Unix time `now`."""
     uuids = []
     for path in run_dir.glob(f"*{_SUFFIX}"):
         with suppress(OSError):  # a primary has just removed it

@@ -17,7 +17,8 @@ EXPIRY_NS: Final = 5_000_000_000  # lifetime of a request or a grant: ten repeti
 def grant(uuid: str, requests: Mapping[str, SyncRequest], rate: int | None) -> SyncGrant:
     """Return for how many other syncs the sync of guest `uuid` must wait, and its share of the host's sync rate.
 
-    `requests`: of all syncs by UUID, including this one. `rate`: the host's limit in bytes/s; None: unlimited.
+    `requests` has the request of each sync on this host, including this one, by guest UUID. `rate` is the host's limit
+    in bytes/s; None: unlimited.
     """
     ahead, blocking, active = {}, 0, 0
     for key, request in sorted(requests.items(), key=lambda item: (item[1].learner, item[1].remaining_bytes, item[0])):
@@ -30,7 +31,7 @@ def grant(uuid: str, requests: Mapping[str, SyncRequest], rate: int | None) -> S
 
 
 def rate_of(local: SyncGrant, remote: SyncGrant) -> int | None:
-    """Return the bytes/s that both hosts allow a sync. 0: it waits; None: unlimited."""
+    """Return the rate in bytes/s that both hosts' grants allow a full sync. 0: it must wait; None: unlimited."""
     if local.ahead or remote.ahead:
         return 0
     return min(filter(None, (local.bytes_per_s, remote.bytes_per_s)), default=None)
@@ -44,7 +45,9 @@ class SyncQueue:
         self._entries: Mapping[str, tuple[SyncRequest, int]] = {}  # by UUID, with the time; replaced, never modified
 
     def request(self, uuid: str, request: SyncRequest, now: int) -> SyncGrant:
-        """Add or renew a guest's place in the queue, and return its grant. 0 remaining bytes remove the guest."""
+        """Add or renew a guest's request for a full sync, and return its place in the queue and its allowed rate. A
+        request with 0 remaining bytes removes the guest from the queue.
+        """
         self._entries = {**self._current(now), uuid: (request, now)}
         return self.grant(uuid, now)
 

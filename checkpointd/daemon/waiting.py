@@ -10,7 +10,7 @@ from checkpointd.util.errors import ProtectionLostError
 
 
 class Output(Protocol):
-    """Where a command reports to the operator."""
+    """The interface through which a command reports its plan, progress, results and warnings to the operator."""
 
     data: dict[str, Any]  # further fields for --json
     dry_run: bool  # whether plan() ends the command
@@ -42,7 +42,7 @@ class Deadline:
         return self._timeout is not None and time.monotonic() - self._started >= self._timeout / SECOND
 
     def sleep(self, seconds: float, consequence: str) -> None:
-        """Sleep until the next poll. Raises ProtectionLostError with `consequence` if the timeout has expired."""
+        """Sleep for `seconds`. If the timeout has expired, raise ProtectionLostError with `consequence` instead."""
         if self._timeout is not None and self.has_expired:
             raise ProtectionLostError(f"Timed out after {format_duration(self._timeout)}. {consequence}")
         time.sleep(seconds)
