@@ -95,9 +95,12 @@ class XenDomain:
         late: float = 0.0,
         devices: tuple[Device, ...] | None = None,
     ) -> None:
-        """Attach to the guest, and take ownership of `lock`. `output_limit`: see Hypervisor.attach(). `late`: seconds
+        """Attach to the guest as its engine, and take ownership of `lock`. Raises HypervisorError after undoing all
+        steps.
+
+        `output_limit`: bytes of output to buffer; None: neither buffer output nor replicate disks. `late`: seconds
         during which the guest may still act on a dead engine's suspend request; this engine then resumes it. `devices`:
-        the guest's devices when `info` was read; None: read them now. Raises HypervisorError after undoing all steps.
+        the guest's devices when `info` was read; None: read them now.
         """
         self._info = info
         self._libs = libs
@@ -276,9 +279,7 @@ class XenDomain:
         return bytes(ffi.buffer(buffer, size))
 
     def enable_dirty_log(self) -> None:
-        """Enable the dirty log. Raises HypervisorError if it is already enabled. It then belongs to another process,
-        because attaching has disabled the log of a dead engine.
-        """
+        """Enable the guest's dirty log. Raises HypervisorError if it is already in use, as by a save or a migration."""
         rc = lib.xen_log_start(self._attached())
         if rc == -errno.EINVAL:
             raise HypervisorError(
@@ -428,7 +429,9 @@ class XenDomain:
         return status
 
     def _find_end(self) -> EndReason | None:
-        """Return why the guest has terminated or migrated, or None. Sets `problem` if its p2m grew or its QEMU died."""
+        """Query Xen, and return why the guest has terminated or migrated; None if it has not. Also sets `problem`,
+        which ends protection, if the guest's p2m has grown or its QEMU has died.
+        """
         # Check QEMU before the domain's state; see device_model.has_exited(). A checkpoint does not detect QEMU's exit
         # if a vCPU waits for QEMU, because the suspend then times out before any command is sent.
         status = self._status_of(self._attached())
@@ -489,9 +492,9 @@ class XenDomain:
             os.eventfd_write(self._event, 1)
 
     def _scan_devices(self) -> bool:
-        """Buffer new vifs, and set `problem` if the devices have changed. If the domain is paused or dying, return True
-        instead of setting it, so that the caller retries: `xl destroy` pauses a domain and then removes its devices. A
-        paused domain gets no checkpoint in the meantime.
+        """Buffer new vifs, and set `problem` if the guest's devices no longer allow protection. Returns True if the
+        scan must be repeated instead, because the domain is paused or dying: `xl destroy` pauses a domain and then
+        removes its devices. A paused domain gets no checkpoint in the meantime.
         """
         devices = devices_of(self._store, self._info.domid)
         problem = self._check_devices(devices)
@@ -505,7 +508,9 @@ class XenDomain:
         return False
 
     def _check_devices(self, devices: tuple[Device, ...]) -> Problem | None:
-        """Buffer new vifs, update `unsafe`, and check that protection can continue with these devices."""
+        """Return why protection cannot continue with the guest's present `devices`, or None. Also buffers new vifs, and
+        stores in `unsafe` the risks to show in the status.
+        """
         try:
             bypasses = []
             if self._network is not None:
@@ -531,15 +536,15 @@ class XenDomain:
         return None
 
     def _fail(self, problem: Problem) -> None:
-        """Set `problem`, and make fileno() readable."""
+        """Store why the guest can no longer be protected, and wake the thread that polls fileno()."""
         self._problem = problem
         os.eventfd_write(self._event, 1)
 
     def _undo(self, domain: Any, check_error: int) -> list[str]:
-        """Undo the engine's changes to the guest. Tries every step, and returns the failed ones for the log.
+        """Remove the engine's ioreq server, resume the guest, and disable its dirty log. Tries every step, and returns
+        a message for each failed one. If another process has suspended the guest, only the ioreq server is removed.
 
-        If another process has suspended the guest, only the ioreq server is removed. `check_error`: the error, if any,
-        from checking who owns the dirty log.
+        `check_error`: 0, or the negative errno of a failed check of who owns the dirty log; the log then stays enabled.
         """
         results = [("remove the ioreq server", self._end_p2m(domain))]
         if self._ended in (None, EndReason.MOVED):  # a migrating guest may still be suspended by this engine
@@ -585,8 +590,8 @@ class XenDomain:
             )
 
     def _end_p2m(self, domain: Any) -> int:
-        """Stop monitoring the p2m. If that fails, destroy the ioreq server directly: a vCPU may be blocked on it, and
-        the supervisor would take longer.
+        """Stop monitoring the p2m, and return 0 or a negative errno. After a failure, destroy the monitoring ioreq
+        server directly: a vCPU may be blocked on it, and the supervisor would take longer to remove it.
         """
         rc = int(lib.xen_p2m_destroy(domain))
         server = self._state.ioreq_server

@@ -148,8 +148,8 @@ class XenHypervisor:
         )
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        """Return whether the domain is a runnable guest, and not a copy of one; see Hypervisor. The paused domain that
-        a dead secondary process has left also counts as a copy.
+        """Return whether the domain is a runnable guest, and not a shell, an incoming or migrated-away copy, or a
+        paused domain that a dead secondary has left. `promoted`: this host has started the guest from a replica.
         """
         incoming_files = IncomingFiles(self._run_dir / "xen")
         if info.name == migration_detect.NAMELESS and incoming_files.domid(info.uuid) == info.domid:
@@ -275,8 +275,8 @@ class XenHypervisor:
             return self._last.complete(found)
 
     def _state(self, domain: Any, info: DomainInfo, store: Xenstore) -> LocalGuest | None:
-        """Return the guest state of `domain`, a `struct xen_dominfo *`. None: the domain is only a copy of a guest, or
-        what remains of a destroyed one.
+        """Return whether the guest in `domain`, a `struct xen_dominfo *`, is running, paused or has ended, with
+        details. None: the domain is only a copy of a guest, or what remains of a destroyed one.
         """
         paused, dying = domain.flags & lib.XEN_STATE_PAUSED, domain.flags & lib.XEN_STATE_DYING
         unstarted = paused and not domain.cpu_time  # libxl is building it, and unpauses it last
@@ -307,7 +307,7 @@ class XenHypervisor:
         xl.run("xl", "shutdown", "-F", str(info.domid), timeout=xl.TIMEOUT)  # -F: by ACPI if it has no PV drivers
 
     def report_disk_sizes(self, info: DomainInfo) -> None:
-        """Set the new disk sizes in the QEMU of a virtio guest. For other guests, xen-blkback reports them itself."""
+        """Notify a virtio guest of the sizes in `info.disks`, through its QEMU. xen-blkback notifies other guests."""
         if virtio_config.is_virtio(json.loads(info.restore_config)):
             sizes = {path: info.disks[disk] for path, disk in virtio.disk_devices(info).items() if disk in info.disks}
             virtio.set_disk_sizes(_monitor_of(info), sizes)
@@ -372,7 +372,7 @@ class XenHypervisor:
             )
 
     def remove(self, uuid: str) -> None:
-        """Destroy the guest's domain, and clear the record of its end. xl's monitor process does not restart it."""
+        """Destroy the guest's domain so that xl does not restart it, and delete the record of why it has ended."""
         guest = self.guests().get(uuid)
         if guest is not None and guest.info is not None:
             self._kill_device_model(guest.info)
@@ -507,7 +507,6 @@ class XenHypervisor:
         return XenDrills(domains, self._run_dir / "xen" / "drills", self._allow.lists, new_domain, state_of)
 
     def _xl_domains(self) -> LocalXenDomains:
-        """Return the LocalXenDomains that all restorers share. Connects to xenstored on first use."""
         if self._domains is None:
             self._domains = LocalXenDomains(self._libs)
         return self._domains

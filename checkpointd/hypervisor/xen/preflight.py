@@ -50,7 +50,7 @@ _POSSIBLE_NETWORK_DISK: Final = warning(
 
 @dataclass(frozen=True, slots=True)
 class GuestFacts:
-    """The inputs of evaluate(): plain values, so that it can be tested without Xen."""
+    """What `checkpointd check` has read about one Xen guest, as plain values that tests can build without Xen."""
 
     info: DomainInfo
     build: BuildInfo
@@ -72,12 +72,14 @@ class GuestFacts:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """`b_info` of libxl's configuration."""
+        """The guest's build settings, such as its type and memory: `b_info` of its libxl configuration."""
         return dict(json.loads(str(self.info.config.get("xl", "{}"))).get("b_info", {}))
 
 
 def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
-    """Collect the facts for evaluate() from Xen, xl and xenstore. Does not affect the guest. Raises HypervisorError."""
+    """Read from Xen, xl and xenstore what decides whether a guest can be protected. Does not affect the guest. Raises
+    HypervisorError.
+    """
     left = engine_state.load(run_dir, info.domid)
     engine = EngineFacts(left.engine.pid, left.engine_running) if left else None
     attached = engine is not None and engine.alive
@@ -160,7 +162,7 @@ def evaluate(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int) -> Doma
 
 
 def _replicates(domain: GuestFacts, allow: UnsafeOptions) -> bool:
-    """Return whether the guest has a replicated disk, or must get one."""
+    """Return whether the guest has a replicated disk, or a writable one that `allow` does not exempt from that."""
     return any(device.ours or (device.writable and not allow.disk) for device in domain.devices)
 
 
@@ -197,7 +199,7 @@ def _guest_type(domain: GuestFacts) -> CheckResult:
 
 
 def _emulated_hardware(domain: GuestFacts) -> Iterator[CheckResult]:
-    """Check the devices that only a guest without PV drivers uses."""
+    """Yield a refusal if the guest has AHCI disks, and a warning if it has no HPET. For guests without PV drivers."""
     if ahci := ahci_problem(domain.settings):
         yield refused("disk", ahci.code, ahci.message, ahci.hint)
     # acpi_save() in Xen's hvm/pmtimer.c adds the time since `last_gtime` to the timer, and does not update that field.

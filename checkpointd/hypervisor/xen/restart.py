@@ -111,8 +111,8 @@ def plan(
 def _redefine(
     hypervisor: Hypervisor, info: DomainInfo, text: str, path: Path, allowed: AllowLists
 ) -> tuple[DomainInfo, list[CheckResult]]:
-    """Return the guest that the xl configuration `text` defines, and this host's refusals. If this host denies some
-    settings, the guest is returned without them, so that the standbys can still check the rest.
+    """Return the guest `info` as the xl configuration `text` redefines it, and a failed check if this host denies some
+    of its settings. Those are then omitted, so that the standbys can still check the rest. `path`: for messages.
     """
     try:
         return hypervisor.redefine(info, Edit(xl_config=text)).info, []
@@ -150,8 +150,8 @@ def _missing_boot_files(info: DomainInfo, path: Path) -> Iterator[CheckResult]:
 
 
 def _unstored(info: DomainInfo, text: str) -> conversion.Settings:
-    """Return the settings that the running guest has, but that are missing from its xl file `text`. That happens if an
-    agent has restarted the guest with them, and has failed before store(). Otherwise the result is empty.
+    """Return the settings that an interrupted `protect --restart` has given the running guest, but has not written to
+    its xl file `text`. Empty if the file differs from the guest in another way, or not at all.
     """
     running = info.restore_config
     with suppress(HypervisorError, KeyError):  # a guest that needs no restart needs no valid file
@@ -243,7 +243,9 @@ class Restart:
     interfaces: Callable[[int], Sequence[str]]  # the names in dom0 of a domain's vifs and emulated NICs
 
     def run(self, new: DomainInfo, file: str) -> None:
-        """Shut the guest down, and boot `new`. If that does not come up, boot the old configuration, and raise."""
+        """Shut the guest down, and boot it as `new`. If that does not come up, boot the old configuration, and raise
+        HypervisorError. `file`: the path of the guest's xl file, for messages.
+        """
         hypervisor, name, uuid = self.hypervisor, self.old.name, self.old.uuid
         way_out = f"If `xl list` does not show it, run `xl create {shlex.quote(file)}`. That file is unchanged."
         log.info("Restarting %s with a new configuration. %s", name, way_out)
@@ -287,7 +289,7 @@ class Restart:
             )
 
     def _remove(self) -> None:
-        """End the new domain, cleanly if the guest allows that."""
+        """Remove the domain that has failed to come up: request a shutdown, wait for a limited time, and destroy it."""
         if domain := self._domain():
             with suppress(HypervisorError):
                 self.hypervisor.shut_down(domain)

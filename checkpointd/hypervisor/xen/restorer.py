@@ -61,9 +61,9 @@ class XenRestorer:
         shell: Callable[[ShellHost, str], PausedDomain] | None = None,
         disks: IncomingDisks | None = None,
     ) -> None:
-        """Create no domain yet. `incoming_files`: RUN_DIR/xen, which is emptied at boot. `context_check`: None accepts
-        every HVM context. `shell` returns the shell for a guest's UUID; None: every replica is restored through xl.
-        `disks` creates the disk devices in a promotion; None: the hotplug script does.
+        """Only store the arguments. `incoming_files`: a directory for state that is emptied at boot. `context_check`
+        tests whether Xen can load the guest's CPU state; None: no test. `shell` returns the shell for a guest's UUID;
+        None: always use xl. `disks` creates the disk devices at promotion; None: hotplug scripts do.
         """
         self._domains = domains
         self._vm_host = ShellHost(domains, incoming_files, failover_log)
@@ -205,7 +205,7 @@ class XenRestorer:
 
     @property
     def _maintained(self) -> ReplicaDomain | None:
-        """The replica's memory, unless it is closed or a secondary VM takes the place of its domain."""
+        """The replica's memory, if it needs a paused domain. None: it is not open, or a secondary VM exists."""
         memory, vm = self._memory, self._vm
         return None if memory is None or memory.closed or (vm is not None and not vm.closed) else memory
 

@@ -58,7 +58,7 @@ def _require(condition: object, failure: str) -> None:
 
 
 class _SelfTest:
-    """The steps of the self-test, in their order."""
+    """Tests this host's Xen on a scratch domain. The public methods are the steps, and run in their order."""
 
     def __init__(self, libs: Any, domid: int, stack: ExitStack) -> None:
         """Attach to the paused scratch domain as an engine does. Closing `stack` detaches from it."""
@@ -111,8 +111,8 @@ class _SelfTest:
         _require(self._type(_HOLE) == PageType.XTAB, "A page without memory is not reported as such.")
 
     def dirty_log(self) -> None:
-        """Check that the dirty log has a page that the guest writes, and neither a cleaned nor an unwritten one, and
-        that a mapping shows the write.
+        """Test that a guest's write appears in the dirty log and through a mapping of its page, and that cleaned and
+        unwritten pages are not in the log.
         """
         self._harvest(lib.CK_HARVEST_CLEAN)
         _require(COUNTER not in self._harvest(lib.CK_HARVEST_PEEK), "Cleaning the dirty log leaves a page dirty.")

@@ -60,8 +60,8 @@ class Backends:
         self._wait(self._devices, INIT_WAIT)
 
     def _revoke_grants(self) -> bool:
-        """Revoke the guest's grants and return True if none is mapped. Otherwise close the disks again and return
-        False: with requests in flight, blkback reports Closed but keeps its ring mapped.
+        """Revoke the guest's grants and return True, unless a backend still maps one. In that case, close the disks
+        again and return False: with requests in flight, blkback reports Closed but keeps its ring mapped.
         """
         mapped = lib.xen_revoke_grants(self._libs, self._domid)
         if mapped == -errno.EOPNOTSUPP:

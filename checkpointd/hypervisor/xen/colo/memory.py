@@ -46,9 +46,9 @@ class DomainMemory:
         self._reset = True
 
     def restore(self, image: int, populated: Bitmap, changed: Bitmap) -> None:
-        """Make the domain's memory equal to the replica at the address `image`. Populates exactly the pfns in
-        `populated`, and copies the pages that are new, in `changed`, or written by the domain. Backends must have
-        unmapped their grants, because their writes enter the dirty log only then.
+        """Make the domain's memory equal to the replica at the address `image`. `populated`: the pfns that must have
+        memory; others are freed. `changed`: the replica's pages that have changed since the last call. Backends must
+        have unmapped their grants, because their writes enter the dirty log only then.
         """
         if self._held is None:
             check(lib.xen_log_enable(self._libs, self._domid), f"Cannot enable the dirty log of domain {self._domid}")
@@ -85,7 +85,7 @@ class DomainMemory:
         check(lib.xen_limit_memory(self._libs, self._domid, 0), f"Cannot limit the memory of domain {self._domid}")
 
     def _populate(self, wanted: Bitmap) -> Bitmap:
-        """Free and populate pfns until the domain has those in `wanted`. Returns the pages with unknown content."""
+        """Allocate and free memory until the domain has the pfns in `wanted`. Returns the pfns with unknown content."""
         held, count = self._held, wanted.count()
         if held != wanted:
             self._outside = self._complement(wanted)

@@ -40,7 +40,9 @@ class DomainRollback:
     """
 
     def __init__(self, libs: Any, domid: int, static_records: bytes, *, timeout: float = TIMEOUT) -> None:
-        """Give the shell the guest's CPU policy. `libs`: from open_libs(). `timeout`: seconds for each wait."""
+        """Prepare the shell `domid` for rollbacks, and load the guest's CPU policy from `static_records` into it.
+        `libs`: from open_libs(). `timeout`: the most seconds for each step of a rollback that waits.
+        """
         self._libs = libs
         self._domid = domid
         self._waiter = Waiter(domid, timeout)
@@ -100,7 +102,7 @@ class DomainRollback:
         self._waiter.interrupt()
 
     def ended(self) -> EndReason | None:
-        """Return why the domain has terminated, or None. rollback() also restarts a domain that is shut down."""
+        """Return why the domain has terminated, or None if it has not. After a shutdown, rollback() still works."""
         info = ffi.new("struct xen_dominfo *")
         rc = lib.xen_domain_state(self._libs, self._domid, info)
         if rc == -errno.ESRCH:
@@ -119,8 +121,8 @@ class DomainRollback:
     # ------------------------------------------------------------ the old state
 
     def _stop(self) -> None:
-        """Pause the domain, if possible between two xenstore requests. If it was within a request, it runs again
-        briefly, which is harmless because its output is discarded.
+        """Pause the domain, if possible between two of its xenstore requests. If the pause interrupts a request, let
+        the domain run briefly and try again. That is harmless, because the rollback discards its output.
         """
         self.pause()
         for seconds in GRACE:
@@ -147,8 +149,8 @@ class DomainRollback:
     # ------------------------------------------------------------ the checkpoint
 
     def _restore_memory(self, replica: ReplicaView) -> tuple[int, CheckpointContext]:
-        """Copy the replica's pages into the domain, and return the copied epoch and its context. The copy runs without
-        the replica's lock, so it is repeated until no commit has intervened.
+        """Copy the replica's pages into the domain, and return the copied epoch's number and CPU state. The copy runs
+        without the replica's lock, so it is repeated until no commit has intervened.
         """
         found: list[tuple[int, CheckpointContext]] = []
 

@@ -55,8 +55,8 @@ class XenSecondaryVm:
         allowed: AllowLists,
         move_replica: Callable[[Callable[[], bool]], None],
     ) -> None:
-        """Create no domain until the first rollback(). That first calls `move_replica`, which moves the replica's pages
-        to dom0 (ReplicaDomain.move_to_dom0()). `allowed`: see permissions.require_allowed(). Raises OSError.
+        """Store the arguments; the first rollback() creates the domain. Before that it calls `move_replica`, which
+        moves the replica's pages to dom0. `allowed`: the settings and paths that the guest may use. Raises OSError.
         """
         self.closed = False  # set when close() has finished, after which the guest may have another domain
         self._host = host
@@ -91,7 +91,7 @@ class XenSecondaryVm:
         return self._domain.rollback(replica, self._discard_io)
 
     def _discard_io(self) -> None:
-        """Drop what the VM has written and sent. Its backends are closed, so nothing more can follow."""
+        """Discard the VM's disk overlay and the packets that it has sent. Its device backends must be closed."""
         if self._overlay is not None:
             self._overlay.drop()
         for port in self._ports.values():
@@ -120,8 +120,8 @@ class XenSecondaryVm:
             ) from error
 
     def promote(self, info: DomainInfo) -> DomainInfo:
-        """Make the drained VM the guest: connect it to the volumes and the network, and unpause it. Returns `info` with
-        its domid. Stores the same failover phases as the promotion of a replica (restorer.py). See SecondaryVm.
+        """Make this VM the guest, after drain(): connect it to the volumes and the network, and unpause it. Stores its
+        progress in the failover record, so that a later process can finish. Returns `info` with the VM's domid.
         """
         assert self._domain is not None, "drain() was called"
         host, uuid = self._host, info.uuid
@@ -164,8 +164,8 @@ class XenSecondaryVm:
             self.closed = True
 
     def _is_guest(self) -> bool:
-        """Return whether close() must keep the domain, because its promotion has reached the phase SEALED. It is then
-        the only copy of the guest, and the next process can finish the promotion.
+        """Return whether promote() has recorded this domain as the guest, so that close() must not destroy it. It is
+        then the only copy, and the next process can finish the promotion. False if it has ended before it was complete.
         """
         return self._finished or (self._sealed and not self.ended())
 

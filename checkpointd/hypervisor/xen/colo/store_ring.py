@@ -108,8 +108,8 @@ class StoreConnection:
                 introduce()
 
     def _reset_watches(self, page: StorePage, wake: Callable[[], object]) -> None:
-        """Send XS_RESET_WATCHES, and consume the ring up to the end of the reply. `wake` makes xenstored read the ring,
-        in place of the event that only the guest could send.
+        """Send XS_RESET_WATCHES on the guest's ring `page`, wait for the reply, and discard it and all earlier
+        messages. `wake` makes xenstored read the ring, in place of the event that only the guest could send.
         """
         ident = secrets.randbits(32)  # the guest cannot have prepared this reply
         request = HEADER.pack(RESET_WATCHES, ident, 0, 1) + b"\0"

@@ -105,7 +105,7 @@ def _open(version: versions.XenVersion, directory: str) -> Any:
 
 
 def _check_layout(libs: Any) -> None:
-    """Check that Xen's domain info for dom0 is plausible in the layout that libs.h declares."""
+    """Raise HypervisorError if dom0's domain info is implausible, a sign that libs.h does not match this Xen."""
     info = ffi.new("struct xen_dominfo *")
     check(lib.xen_domain_state(libs, 0, info), "Cannot query dom0")
     sane = (

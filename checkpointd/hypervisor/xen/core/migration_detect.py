@@ -27,8 +27,8 @@ NAMELESS: Final = "(null)"
 
 def is_guest(name: str, *, promoted: bool) -> bool:
     """Return whether the domain name `name` is that of a guest, and not of an incoming or migrated-away copy or a
-    shell. A promoted guest may keep the INCOMING suffix if another domain has its name. Raises HypervisorError while
-    the domain has no name.
+    shell. `promoted`: this host has promoted the guest, so a name that ends in "--incoming" counts too: it stays if
+    another domain has the guest's name. Raises HypervisorError while the domain has no name.
     """
     if name == NAMELESS:
         raise HypervisorError(

@@ -43,7 +43,7 @@ def is_drill_copy(uuid: str) -> bool:
 
 
 def owner_of(handle: bytes) -> tuple[int, ...]:
-    """Return the pid of a temporary domain's owner, the low bits of its start time, and the domain's serial number."""
+    """Decode a temporary domain's UUID into (its creator's pid, low bits of its start time, a serial number)."""
     return _OWNER.unpack(handle[-_OWNER.size :])
 
 

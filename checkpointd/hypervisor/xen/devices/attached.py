@@ -82,7 +82,7 @@ class Device:
 
 @dataclass(frozen=True, slots=True)
 class DeviceCheck:
-    """The problems that check_devices() has found with a guest's devices: the refused ones and the accepted ones."""
+    """A guest's device problems: those that prevent protection, and those that an unsafe option allows."""
 
     refused: tuple[Problem, ...]  # these prevent protection
     unprotected: tuple[Problem, ...]  # these are allowed by an unsafe option, and shown in `status`
@@ -104,7 +104,7 @@ def devices_of(store: StoreReader, domid: int) -> tuple[Device, ...]:
 def described_devices(
     store: StoreReader, domid: int, describe: Callable[[], DomainInfo]
 ) -> tuple[DomainInfo, tuple[Device, ...]]:
-    """Return the result of `describe`, and the devices that the domain had throughout that call.
+    """Call `describe` to read a domain's description, and return that with the matching list of its devices.
 
     The call is repeated if the devices change meanwhile. A disk that was attached between the description and the list
     of devices would neither be replicated, nor be detected as a change.
@@ -167,8 +167,8 @@ def _read(store: StoreReader, domid: int, kind: str, ident: str) -> Device:
 
 
 def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: InterfaceProblems | None) -> DeviceCheck:
-    """Check whether the devices allow protection. `obstacles`: why the output of a vif cannot be buffered, by its
-    interface; None if no output will be buffered. The result for other devices is the same for every command.
+    """Return the problems of a guest's `devices`, divided into those that prevent protection and those that `allow`
+    accepts. `obstacles`: by interface name, why a vif's output cannot be buffered; None: no output will be buffered.
     """
     refused: list[Problem] = []
     unprotected: list[Problem] = []
@@ -256,7 +256,7 @@ def _replication_hint(disk: Device) -> str:
 
 
 def _obstacle(vif: Device, obstacles: InterfaceProblems) -> Problem | None:
-    """Return why the output of this vif cannot be buffered."""
+    """Return why the output of `vif` cannot be buffered, or None. `obstacles`: the known causes, by interface name."""
     if not vif.interface:
         return Problem(
             "driver-domain",
@@ -307,8 +307,8 @@ def require_supported(
 
 
 def device_changes(before: Iterable[Device], now: Iterable[Device]) -> list[str]:
-    """Describe the removed and added devices, for a message. Ignores persistent grants, which are negotiated only on
-    connection, and the buffer of `xl remus`.
+    """Return one phrase for each device that was removed or added between `before` and `now`. A device does not count
+    as changed if only its use of persistent grants or of the network buffer of `xl remus` differs.
     """
     old, new = ({replace(d, persistent_grants=False, remus=False): d for d in each} for each in (before, now))
     return [

@@ -99,7 +99,7 @@ def _measure_attached(device: str, path: Path) -> VolumeInfo | None:
 
 
 def render(volumes: Mapping[str, VolumeInfo]) -> str:
-    """Encode the volumes for DomainInfo.config, in which the secondary receives them."""
+    """Encode each disk's volume as JSON. The primary sends this text to the secondary in DomainInfo.config."""
     return json.dumps({disk: tuple(volume) for disk, volume in volumes.items()}, separators=(",", ":"))
 
 

@@ -67,9 +67,9 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
 def attach(
     domid: int, guest: Sequence[str], disk: str, target: str, state_dir: Path, run_dir: Path, root: Path = Path("/")
 ) -> dict[str, str]:
-    """Pass the start gate, and create the device of `disk` over the volume `target`. Returns the xenstore nodes to
-    write to the backend's directory, in order. `guest`: the values of the domain's nodes `vm` and `name`; empty for a
-    boot loader. Raises OwnershipError, VolumeError and HypervisorError.
+    """Pass the start gate, and create the device-mapper device of `disk` over the volume `target`. Returns the xenstore
+    nodes to write to the disk's backend directory, in order. `guest`: the values of the domain's xenstore nodes `vm`
+    and `name`; empty if a boot loader in dom0 opens the disk. Raises OwnershipError, VolumeError and HypervisorError.
     """
     records, uuid = OwnershipStore(state_dir), guest[0].removeprefix("/vm/") if guest else ""
     if guest and (guest[1].endswith(SECONDARY_VM) or is_drill_copy(uuid)):
@@ -117,8 +117,8 @@ def attach(
 
 
 def _overlay_device(uuid: str, name: str, disk: str) -> str:
-    """Return the device that the secondary has created for a disk of its secondary VM or of a drill's copy. Neither
-    gets the volume here, so neither passes the start gate. Raises VolumeError.
+    """Return the name of the existing overlay device for `disk` of a secondary VM or of a drill's copy. Such a domain
+    does not open the volume, so it needs no start gate. Raises VolumeError if the secondary has created no such device.
     """
     from checkpointd.devices.block.overlay_devices import OverlayDevices  # imported late: no failover waits for this
 
@@ -211,8 +211,8 @@ def _require_alone(record: Ownership, domid: int, name: str) -> None:
 
 
 def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
-    """Detach a disk that the guest has closed. While an engine protects the guest, the device stays: either the guest
-    reboots and reuses it, or the engine removes it. Raises HypervisorError.
+    """Remove the device-mapper device of the closed disk at the xenstore node `backend`. While an engine protects the
+    guest, the device stays: either the guest reboots and reuses it, or the engine removes it. Raises HypervisorError.
     """
     try:
         (device,) = _run("xenstore-read", f"{backend}/{DEVICE_NODE}")
@@ -311,8 +311,9 @@ def _maps(device: str, path: Path) -> bool:
 
 
 def _track(admitted: _AdmittedDisk, volume: str, path: Path, size: int | None, root: Path) -> str:
-    """Start the change log of a disk on the block device `volume`, and return the device to stack the disk on; see
-    dm_era.create(). Raises VolumeError unless `volume` is what the start gate has found at `path`, and OSError.
+    """Start the change log of the `admitted` disk on the block device `volume`, and return the device on which to
+    create the guest's device. `size`: in bytes; None: the entire volume. Raises VolumeError if `volume` is not the one
+    that the start gate has checked at the configured `path`, and OSError.
     """
     records, uuid, disk = admitted
     with open_volume.of_device(Path(volume), path) as opened:
@@ -324,8 +325,8 @@ def _track(admitted: _AdmittedDisk, volume: str, path: Path, size: int | None, r
 def _create(
     device: str, target: str, root: Path, admitted: _AdmittedDisk | None = None, size: int | None = None
 ) -> None:
-    """Create the device-mapper device over the unused volume `target`, with a change log if the start gate has
-    `admitted` the disk; None is for a boot loader, which only reads. `size`: in bytes; None: that of the volume.
+    """Create the device-mapper `device` over the unused volume `target`. `admitted`: the guest's disk, for which a
+    change log is started; None for a boot loader, which only reads. `size`: in bytes; None: that of the volume.
     """
     try:
         if _exists(device):

@@ -42,7 +42,9 @@ def obstacles_for(domid: int, devices: Sequence[Device]) -> InterfaceProblems:
 
 
 def policers_for(domid: int, devices: Sequence[Device]) -> dict[str, int]:
-    """Return by interface the smallest burst of the tc policers on the guest's vifs, in ns at the policer's rate."""
+    """Map each of the guest's interfaces that has tc policers (rate limits) to their smallest burst. A burst is given
+    as the ns that it takes to send at the policer's rate.
+    """
     return policer_bursts(_interfaces(domid, devices))
 
 
@@ -73,8 +75,8 @@ class GuestNetwork:
     def __init__(
         self, info: DomainInfo, run_dir: Path, limit: int, devices: Iterable[Device], unbuffered: Iterable[Device]
     ) -> None:
-        """Attach to the guest's vifs, except `unbuffered`. Their output stays blocked or unblocked, as it was. `limit`:
-        buffer size in bytes. Raises HypervisorError.
+        """Prepare to buffer the output of the vifs in `devices`, except those in `unbuffered`. Output that an earlier
+        engine has left blocked stays blocked. `limit`: buffer size in bytes. Raises HypervisorError.
         """
         self._domid = info.domid
         self._unbuffered = {device.interface for device in unbuffered}
@@ -104,8 +106,9 @@ class GuestNetwork:
             ) from error
 
     def close(self, *, ended: bool) -> None:
-        """Detach from the vifs. Removes the tc filters if the output is unbuffered; otherwise it stays blocked.
-        `ended`: the guest has terminated, so also remove the state file. Raises HypervisorError.
+        """Detach from the guest's vifs. If buffering was turned off, remove the tc filters; otherwise the output stays
+        blocked. `ended`: the guest has terminated, so remove its output state file in either case. Raises
+        HypervisorError.
         """
         self._events.close()
         self.output.close()

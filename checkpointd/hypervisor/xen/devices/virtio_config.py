@@ -65,7 +65,7 @@ def corrections(config: Mapping[str, Any]) -> Iterator[str]:
 
 
 def reaches_qemu(disk: Mapping[str, Any]) -> bool:
-    """Return whether libxl passes this disk to QEMU, which depends on its name and access. Not for CD drives."""
+    """Return whether libxl passes `disk` to QEMU, which depends on its vdev and write access. It must not be a CD."""
     return bool(_SCSI_NAME.fullmatch(disk["vdev"]) or (_IDE_NAME.fullmatch(disk["vdev"]) and disk.get("readwrite")))
 
 

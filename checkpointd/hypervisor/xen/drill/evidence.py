@@ -21,7 +21,7 @@ _USER: Final = 3  # the privilege level, in the two low bits of that selector
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The state of a running copy at one moment."""
+    """The CPU time, vCPU activity and device connections of a drill's running copy at one moment."""
 
     cpu_time: int  # ns, of all vCPUs
     _: KW_ONLY

@@ -35,8 +35,8 @@ class Watchdog:
     """A /bin/sh process that waits until this process exits, and then removes the drill's copy."""
 
     def __init__(self, directory: Path, namespace: int) -> None:
-        """Start the watchdog for the copy with this `directory`. It keeps `namespace` open, the descriptor of the
-        isolated network, which must outlast the domain. Raises OSError.
+        """Start the process that removes the drill's copy in `directory` once this process exits. It keeps `namespace`
+        open, the descriptor of the copy's network namespace, which must outlast the domain. Raises OSError.
         """
         self._shell = subprocess.Popen(
             ("/bin/sh", "-c", 'read line; exec "$@"', "sh", *module_command(__name__, str(directory.absolute()))),

@@ -349,11 +349,11 @@ def late_suspend_window(pending: float | None) -> float:
 def _leave_to(
     saver: str, run_dir: Path, state: engine_state.SavedEngineState, pending: float | None, ops: DomainOps
 ) -> bool:
-    """Leave the guest to another tool that is saving it.
+    """Let `saver`, another tool that is saving the guest, take over from the dead engine, and return True.
 
     That tool requests a suspend and waits for the acknowledgement. A guest that is already suspended for the dead
-    engine cannot acknowledge, so this function does so on its behalf. Raises HypervisorError until the tool has made
-    its request.
+    engine cannot acknowledge, so this function does so on its behalf, and raises HypervisorError until it can. There is
+    nothing to do if `pending` is 0.0, which means that the engine has left no suspend request.
     """
     suspended = _is_suspended(state.domid, ops)
     if pending == 0.0 or (suspended and ops.withdraw_suspend(state.domid)):
@@ -450,7 +450,7 @@ def _lock(run_dir: Path, domid: int, *, force: bool) -> engine_state.DomainLock:
 
 
 def _synthetic_state(domid: int, ops: DomainOps) -> engine_state.SavedEngineState | None:
-    """Return the state that an engine would have left, for a forced recovery. None: the domain does not exist."""
+    """Make up a dead engine's state for a forced recovery without a state file. None: the domain does not exist."""
     domain = ops.query(domid)
     return None if domain is None else engine_state.SavedEngineState(domain.uuid, domid, identify())
 
@@ -461,8 +461,8 @@ def await_late_suspend(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
-    """Wait up to `seconds` for a guest to obey a dead engine's suspend request. Calls `poll` until it returns the steps
-    that it has performed instead of None, and returns those steps; [] after the timeout.
+    """Wait up to `seconds` for a guest to obey a dead engine's suspend request. `poll` is called repeatedly: it returns
+    None to keep waiting, or else a description of each recovery step that it took. Returns that list; [] on a timeout.
     """
     deadline = clock() + seconds
     while clock() < deadline:

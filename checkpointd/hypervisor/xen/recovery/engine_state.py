@@ -103,7 +103,7 @@ def load(run_dir: Path, domid: int) -> SavedEngineState | None:
 
 
 def find(run_dir: Path, *, uuid: str | None = None, domid: int | None = None) -> list[int]:
-    """Return the domids of the domains that have a state in `run_dir`: `domid` itself, or all with this UUID."""
+    """Return the domids that have an engine's state file: only `domid` if it is given, else those of guest `uuid`."""
     if domid is not None:
         return [domid] if path_of(run_dir, domid).exists() else []
     found = []
@@ -124,8 +124,8 @@ def _marker_path(run_dir: Path, domid: int) -> Path:
 
 
 def pending_suspend(run_dir: Path, domid: int) -> float | None:
-    """Read from the marker file within how many seconds the guest should obey its engine's suspend request. 0.0: no
-    request is pending, and the guest is not suspended for an engine. None: the file cannot be read.
+    """Return the seconds that the domain's engine has allowed the guest for obeying its suspend request. 0.0: no
+    request is pending, and the guest is not suspended for an engine. None: the engine's marker file cannot be read.
     """
     try:
         return int.from_bytes(_marker_path(run_dir, domid).read_bytes(), "little") / 1e9
@@ -139,7 +139,9 @@ class SuspendMarker:
     """
 
     def __init__(self, run_dir: Path, domid: int, late: float = 0.0) -> None:
-        """Create and map the file. `late`: seconds for which the guest may still obey a dead engine's request."""
+        """Create and map the file that marks a pending suspend request of domain `domid`. `late`, its initial value:
+        the seconds for which the guest may still obey a dead engine's request. Raises HypervisorError.
+        """
         path = _marker_path(run_dir, domid)
         try:
             make_private_directory(path.parent)
@@ -151,7 +153,7 @@ class SuspendMarker:
             raise HypervisorError(_write_failed(path, error)) from error
 
     def close(self) -> None:
-        """Unmap the file, which stays. The memory must not be written afterwards."""
+        """Unmap the marker file, without deleting it. The C code must not write to `memory` afterwards."""
         self.memory.close()
 
 
@@ -159,9 +161,9 @@ class DomainLock(Closing):
     """The lock of one domain, held by its engine or by a process that cleans up after a dead one."""
 
     def __init__(self, run_dir: Path, domid: int, timeout: float | None = None, *, shared: int | None = None) -> None:
-        """Take the lock within `timeout` seconds (None: LOCK_TIMEOUT), or raise DomainBusyError. `shared`: the lock's
-        descriptor that a supervisor has inherited, so that it need not wait until the kernel has closed its dead
-        engine's.
+        """Take the domain's lock within `timeout` seconds (None: LOCK_TIMEOUT), or raise DomainBusyError. `shared`: a
+        descriptor of the lock file to use instead of opening it. A supervisor passes the one that it has inherited, so
+        that it need not wait until the kernel has closed the files of its dead engine.
         """
         path = path_of(run_dir, domid).with_suffix(".lock")
         try:

@@ -75,7 +75,7 @@ class SessionStarted:
 
 @dataclass(frozen=True, slots=True)
 class TermEnded:
-    """The agent has adopted a later term of the cluster, so the session's secondary no longer matters."""
+    """Event: the guest has a later term, or has joined or left a cluster, so its old secondary is not notified."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class CleanExit:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatMissed:
-    """A tick has passed without a heartbeat. `cpu_time`: seconds that the engine has used since it started."""
+    """Event: the engine has sent no heartbeat for one polling period. `cpu_time`: its total CPU time in seconds."""
 
     cpu_time: float
 
@@ -104,8 +104,8 @@ class EngineDied:
 
 @dataclass(frozen=True, slots=True)
 class RetryTick:
-    """It is time to retry the pending steps: SupervisorMachine.interval has passed, or the state has changed.
-    `replaced`: another engine protects the guest.
+    """Event: the supervisor's retry timer has expired, or its state has changed, so unfinished cleanup steps and
+    messages are due again. `replaced`: another engine now protects the guest.
     """
 
     replaced: bool = False
@@ -150,7 +150,7 @@ class DomainPolled:
 
 @dataclass(frozen=True, slots=True)
 class UnplugDone:
-    """Result of Unplug: the output is unplugged or must stay blocked. No retry is needed."""
+    """Result of Unplug: the guest's output now flows unbuffered, or must stay blocked. No retry is needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +198,7 @@ class PollLateSuspend:
 
 @dataclass(frozen=True, slots=True)
 class RemoveState:
-    """Remove the dead engine's state files."""
+    """Instruction: remove the files that record the dead engine's changes to the domain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,7 +347,7 @@ class SupervisorMachine:
         ]
 
     def _stranded(self) -> SendToPeer:
-        """Return the message for the secondary that the engine is lost, and that the guest may be suspended."""
+        """Return the instruction to notify the secondary that the engine is lost and the guest is stranded."""
         return SendToPeer(EngineLost(self._uuid, GuestCondition.STRANDED, self._cause))
 
     # ------------------------------------------------------------ after the engine has died
@@ -388,8 +388,8 @@ class SupervisorMachine:
         return []
 
     def _next_steps(self, now: float) -> list[SupervisorInstruction]:
-        """Return the instructions for the remaining cleanup and for a poll of the domain. Enter DONE if recovery is
-        over.
+        """Return the instructions that undo what is left of the dead engine's changes, and then poll the domain. If
+        recovery is over, enter the state DONE and return none.
         """
         if (
             (self._ended and now >= self._ended[1])
@@ -442,7 +442,9 @@ class SupervisorMachine:
         return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
 
     def _on_reply(self, message: Message) -> list[SupervisorInstruction]:
-        """Finish once the secondary has confirmed END. Pause the guest if the secondary has failed over."""
+        """Handle the secondary's reply during recovery. Enter DONE if it confirms that the guest has ended. If it has
+        failed over, return the instruction to pause the local guest, unless a new engine will do that.
+        """
         if isinstance(message, Invalidated) and self._ended:
             self.state = SupervisorState.DONE
         if isinstance(message, Refused):
@@ -454,8 +456,8 @@ class SupervisorMachine:
     # ------------------------------------------------------------ after the engine has detached cleanly
 
     def _final_message(self, event: SupervisorEvent, now: float) -> list[SupervisorInstruction]:
-        """Repeat the engine's final message until it is answered, for at most FINAL_MESSAGE_TIMEOUT. A secondary that
-        misses the end of protection would fail over.
+        """Handle an event while the detached engine's END or INVALIDATE is unanswered. Resends that message for at most
+        FINAL_MESSAGE_TIMEOUT, because a secondary that misses the end of protection would fail over.
         """
         assert self._final, "CleanExit without a message leads to DONE"
         match event:
@@ -481,7 +483,9 @@ class SupervisorMachine:
         return []
 
     def _unplugging(self, event: SupervisorEvent) -> list[SupervisorInstruction]:
-        """Retry until the output is unplugged, or another engine protects the guest."""
+        """Handle an event after the secondary has invalidated its replica: retry unblocking the guest's output until
+        that succeeds, or another engine protects the guest.
+        """
         match event:
             case RetryTick(replaced=False):
                 return [Unplug(invalidated=True)]

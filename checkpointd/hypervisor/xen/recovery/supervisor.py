@@ -139,7 +139,6 @@ class EngineMonitor:
                     os.close(descriptor)
 
     def _next_retry(self) -> int:
-        """Return the clock's time in ns of the next RetryTick."""
         return self._clock() + round(self._machine.interval * 1e9)
 
     def _handle(self, event: m.SupervisorEvent) -> None:
@@ -182,7 +181,7 @@ class EngineMonitor:
                 syscalls.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     def _monitor(self) -> None:
-        """Wait at most one tick for a line from the engine or for its exit, and report the outcome."""
+        """Wait up to TICK s for the engine to write to its pipe or exit, and pass the outcome to the state machine."""
         ready: dict[int, int] = {}
         for _ in range(POLLS_PER_TICK):
             due_ns = self._clock() + round(TICK * 1e9 / POLLS_PER_TICK)
@@ -218,7 +217,9 @@ class EngineMonitor:
                 return
 
     def _await_exit(self) -> None:
-        """Wait one interval for all threads of the engine to exit, but not for the kernel to unmap the guest."""
+        """Wait until all threads of the engine have exited or a retry is due, and report which to the state machine.
+        Does not wait for the kernel to unmap the guest's memory from the engine.
+        """
         if self._pidfd is not None:
             poll = select.poll()
             poll.register(self._pidfd, select.POLLIN)
@@ -348,7 +349,9 @@ class EngineMonitor:
         return False
 
     def _pause(self, reason: str) -> m.DomainPaused | None:
-        """Record the failover, and pause the domain unless it is gone: another guest may have its domid by now."""
+        """Pause the local guest because the secondary has failed over, and store that in the ownership record.
+        `reason`: the secondary's text, for the log. Returns None on failure. A domain that is gone counts as paused.
+        """
         with contextlib.suppress(CheckpointdError):  # the guest must be paused even if this fails
             OwnershipStore(host_config.state_dir()).update(self._uuid, Ownership.superseded)
         if self._poll_domain().ended is EndReason.DESTROYED:
@@ -417,7 +420,7 @@ def _final_message(line: dict[str, str]) -> messages.End | messages.Invalidate |
 
 
 def _connect(context: Context, peer: dict[str, Any]) -> SupervisorLink:
-    """Connect to the secondary that a "peer" line describes."""
+    """Connect to the secondary with the address, keys, session and term in `peer`, as the engine has sent them."""
     endpoint = Endpoint(peer["host"], peer["key"].encode(), peer["port"], fallbacks=tuple(peer["fallbacks"]))
     keys = KeyPair(peer["public"].encode(), peer["secret"].encode())
     return SupervisorLink(context, endpoint, keys, session=peer["session"], term=peer["term"])

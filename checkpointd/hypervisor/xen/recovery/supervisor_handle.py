@@ -158,7 +158,7 @@ class SupervisorHandle:
         return process
 
     def _send_heartbeats(self) -> None:
-        """Send two heartbeats per tick until stop_heartbeats(), and restart a supervisor that has died."""
+        """Send the supervisor a heartbeat every TICK / 2 s until stop_heartbeats(), and restart it if it has died."""
         while not self._stopped.wait(TICK / 2):
             if self._has_died() and (pid := self._replace()):
                 try:
@@ -212,7 +212,7 @@ class SupervisorHandle:
 
 
 def _final_fields(message: Invalidate | End | None) -> dict[str, str]:
-    """Encode the engine's final message for the "exit" line."""
+    """Return the JSON fields that pass the engine's unanswered INVALIDATE or END to the supervisor; {} for None."""
     match message:
         case Invalidate(reason):
             return {"invalidate": reason[:REASON_MAX]}

@@ -30,7 +30,9 @@ class UnplugResult(Enum):
 
 
 def describe(result: UnplugResult, guest: str) -> str | None:
-    """Return the operator's message for a result, if it needs one. `guest`: its name or UUID."""
+    """Return the operator's message that the output of `guest` (name or UUID) was unblocked, or stays blocked. None: it
+    was not buffered.
+    """
     if result is UnplugResult.BLOCKED:
         return (
             "Network output stays blocked: the secondary may have a replica. In a cluster, the agent resolves that. "
@@ -43,10 +45,10 @@ def describe(result: UnplugResult, guest: str) -> str | None:
 def unplug_if_allowed(
     run_dir: Path, domid: int, ops: DomainOps, *, invalidated: HostIdentity | None = None
 ) -> UnplugResult:
-    """Unplug the output that a dead engine has left blocked, if its state file permits that.
+    """Unblock the output that a dead engine has left blocked, if no secondary can have a replica of the guest.
 
-    The caller holds the domain's lock. `invalidated`: the engine whose final message the secondary has just confirmed.
-    The confirmation permits unplugging only the output of that engine. Raises HypervisorError; the call can be retried.
+    The caller holds the domain's lock. `invalidated`: an engine whose secondary has just confirmed that it has no
+    replica; that counts only if this engine has blocked the output. Raises HypervisorError; the call can be retried.
     """
     domain = ops.query(domid)
     state = _load(run_dir, domid, domain.uuid if domain and not domain.ended else None)
@@ -86,7 +88,9 @@ def blocked_outputs(run_dir: Path) -> list[OutputState]:
 
 
 def is_blocked(run_dir: Path, domid: int, uuid: str) -> bool:
-    """Return whether the guest has interfaces, and all of them must stay blocked. Raises HypervisorError."""
+    """Return whether an engine's tc filters intercept the output of all of the guest's interfaces, and must stay
+    because a secondary may have a replica. False for a guest without interfaces. Raises HypervisorError.
+    """
     state = output_state.load(output_state.path_of(run_dir, domid))
     if state is None or state.uuid != uuid or state.may_unplug or not state.links:
         return False

@@ -69,8 +69,8 @@ class LocalXenDomains:
         check(lib.xen_unpause(self._libs, domid), f"Cannot unpause domain {domid}")
 
     def resume_device_model(self, domid: int) -> None:
-        """Continue the QEMU of a finished domain, if it has one, as `xl unpause` does. With `dm_restrict`, libxl starts
-        it stopped. Idempotent.
+        """Continue the QEMU of a fully restored domain, if it has one, as `xl unpause` does. With `dm_restrict`, libxl
+        starts it stopped. Idempotent.
         """
         qmp = ffi.new("struct xen_qmp *", {"fd": -1})
         rc = lib.xen_emulator_release(self._libs, domid, xen.EMULATORS, qmp, int(QMP_TIMEOUT * 1e9))
@@ -109,15 +109,15 @@ class LocalXenDomains:
         check(rc, f"Cannot allocate memory for domain {domid}")
 
     def map_pages(self, domid: int, pfns: range, address: int) -> None:
-        """Map these pfns of one extent writable at `address`. The old mapping there is lost, even after an error."""
+        """Map `pfns` (within one 2 MiB extent) writable at `address`. Any mapping there is lost, even on error."""
         check(
             lib.xen_map_frames(self._libs, domid, address, pfns.start, len(pfns)),
             f"Cannot map the memory of domain {domid}",
         )
 
     def map_present(self, domid: int, pfns: range) -> tuple[int, bytes] | None:
-        """Map these pfns of one extent read-only. Return the address, and a byte for each pfn: 1 if it may be read,
-        otherwise 0. None: no pfn has memory, and nothing is mapped.
+        """Map those of `pfns` that have memory, read-only; all lie in one 2 MiB extent. Returns the address, and a byte
+        for each pfn: 1 if it may be read, otherwise 0. None: no pfn has memory, and nothing is mapped.
         """
         address, present = ffi.new("uintptr_t *"), ffi.new("uint8_t[]", len(pfns))
         check(

@@ -62,7 +62,7 @@ def repeat(
     """Send gratuitous ARP for a guest now and at each offset in REPEAT_AT, as long as it has interfaces. Then continue
     every RETRY s until CONFIRMATIONS consecutive attempts have succeeded on all interfaces, for at most MAX_DURATION s.
 
-    `interfaces` returns the guest's MAC address by interface name. `send`: see _send().
+    `interfaces` returns the guest's MAC addresses by interface. `send` announces them, and returns those that failed.
     """
     began = clock()
     retries = (REPEAT_AT[-1] + RETRY * count for count in range(1, int((MAX_DURATION - REPEAT_AT[-1]) / RETRY) + 1))

@@ -68,13 +68,15 @@ class MappedMemory:
 
     @property
     def size_in_xen(self) -> int:
-        """Bytes that are in a domain, and not in this process's own memory. Needs no lock."""
+        """Bytes of the guest's memory that are allocated from a Xen domain, and not from dom0. Needs no lock."""
         return sum(domid != DOM0 for domid in list(self._extents.values())) * EXTENT_PAGES * PAGE_SIZE
 
     def attach(self, domid: int, rings: Collection[int] = ()) -> None:
-        """Allocate memory from this paused domain from now on, or with DOM0 from this process. Existing pages stay
-        where they are until move(). `rings`: the pfns that dom0's daemons have mapped, for which this process uses
-        private pages. If there are any, the domain's other initial memory is freed. Otherwise the domain must be empty.
+        """Take future allocations from the paused domain `domid`, or from this process if `domid` is DOM0. Existing
+        pages stay where they are until move().
+
+        `rings`: the pfns of a shell's xenstore and console rings, which are kept; all its other memory is freed. This
+        process maps private pages in their place. Without `rings`, the domain must have no memory.
         """
         self.detach()
         self._private = sorted({*rings, APIC_PFN})
@@ -91,7 +93,9 @@ class MappedMemory:
         self._elsewhere = dict.fromkeys(sorted(self._extents, reverse=True))
 
     def reserve(self, extent: int) -> None:
-        """Allocate and map one 2 MiB extent, filled with zeros. Without a domain, the limit is INTERIM_EXTENTS."""
+        """Allocate and map the 2 MiB extent with this index, filled with zeros. While no domain is attached, at most
+        INTERIM_EXTENTS are taken from dom0's memory; a further one raises HypervisorError.
+        """
         assert extent not in self._extents, "its pages would be lost"
         _require_mapping()
         if self._domid is None:
@@ -134,8 +138,8 @@ class MappedMemory:
             lib.xen_copy_differing(self.address + first * PAGE_SIZE, source + index * PAGE_SIZE, 1 + len(rest))
 
     def move(self) -> bool:
-        """Move one extent to the attached domain. Returns False if none was left. After an error the extent is in this
-        process's memory, and is the next to be moved.
+        """Move one 2 MiB extent that is still in earlier memory to the domain of the last attach(). Returns False if
+        all have been moved. After an error the extent is in this process's memory, and is the next to be moved.
         """
         if not self._elsewhere:
             return False
@@ -183,7 +187,9 @@ class MappedMemory:
         self.detach()
 
     def _allocate(self, extent: int) -> None:
-        """Replace an extent's memory with new memory of unknown content. The old frames are freed first."""
+        """Back one 2 MiB extent with new memory of unknown content, from the attached domain or else from dom0. Its old
+        memory is freed first.
+        """
         span = self._span(extent)
         if not self._domid:
             _map_zeros(self._address(span), len(span), lib.XEN_ZEROS_ALLOCATED)
@@ -202,7 +208,7 @@ class MappedMemory:
         self._domains.free_pages(domid, pfns)
 
     def _runs(self, span: range) -> Iterator[range]:
-        """Split `span` into ranges that omit the ring and APIC pfns, which never get frames of the domain."""
+        """Split the pfns in `span` into ranges that omit the xenstore ring, the console ring and the APIC page."""
         first = span.start
         for end in (*(pfn for pfn in self._private if pfn in span), span.stop):
             if first < end:
@@ -267,7 +273,7 @@ class RetainedFrames:
         return False
 
     def leave(self) -> None:
-        """Do nothing: Xen frees the frames of a destroyed domain with their last mapping."""
+        """Do nothing: these pages cannot be left for the next secondary, because Xen frees them once unmapped."""
 
     def close(self) -> None:
         while self._extents:

@@ -55,14 +55,16 @@ class IncomingFiles:
         self._directory = directory
 
     def write(self, uuid: str, builder: HostIdentity | None = None, domid: int | None = None) -> None:
-        """Record that this process is receiving the guest, with its xl process (`builder`) and domid once known."""
+        """Record that this process is creating a domain for the replica of guest `uuid`. `builder`, the xl process that
+        creates it, and `domid` are None until they are known.
+        """
         put_volatile(self._path(uuid), codec.dumps(_IncomingState(uuid, identify(), builder, domid)))
 
     def remove(self, uuid: str) -> None:
         self._path(uuid).unlink(missing_ok=True)
 
     def was_ours(self, uuid: str) -> bool:
-        """Return whether the guest has a valid incoming file: one written in this boot, by this or a dead process."""
+        """Return whether this process, or a dead one since boot, has recorded that it is receiving guest `uuid`."""
         return self._load(uuid) is not None
 
     def is_orphan(self, domains: DomainControl, info: DomainInfo) -> bool:
@@ -73,24 +75,28 @@ class IncomingFiles:
         return paused and self.was_ours(info.uuid) and self.is_copy(info.uuid, info.domid)
 
     def is_copy(self, uuid: str, domid: int) -> bool:
-        """Return whether the guest's incoming file marks the paused domain `domid` as a copy: a secondary, running or
+        """Return whether the paused domain `domid` of guest `uuid` is recorded as a mere copy: a secondary, running or
         dead, has created it and has not started it as the guest.
         """
         state = self._read(uuid)
         return state is not None and state.domid in (None, domid)
 
     def builder(self, uuid: str) -> HostIdentity | None:
-        """Return the xl process that the guest's incoming file names; None without a valid file. It may have exited."""
+        """Return the xl process that this or a dead secondary has recorded as creating the guest's domain, or None.
+        That process may have exited.
+        """
         state = self._load(uuid)
         return state.builder if state else None
 
     def domid(self, uuid: str) -> int | None:
-        """Return the domid that the guest's incoming file names; None if it names none, or is not valid."""
+        """Return the domid that this or a dead secondary has recorded for the guest's replica, or None."""
         state = self._load(uuid)
         return state.domid if state else None
 
     def _load(self, uuid: str) -> _IncomingState | None:
-        """Read the guest's incoming file. None: it is missing, from another boot, or of another running process."""
+        """Read which process is receiving guest `uuid`. None: the file is missing, is from another boot, or belongs to
+        another running process.
+        """
         state = self._read(uuid)
         if state is None:
             return None
@@ -115,7 +121,7 @@ class UuidReservation:
         self.made = False  # set by acquire(): the UUID is free, and the incoming file is written
 
     def acquire(self) -> None:
-        """Free the guest's UUID before xl is started, and write the incoming file.
+        """Free the guest's UUID before xl is started, and record in a file that this process is receiving the guest.
 
         First kills the xl of an earlier process, which could still create a domain. Then destroys that process's paused
         domains and secondary VMs. Raises HypervisorError if any other domain has the UUID.
@@ -140,7 +146,9 @@ class UuidReservation:
         return [found for found in self._domains.all_of(self._uuid) if found.is_contained]
 
     def _checked(self) -> Sequence[DomainEntry]:
-        """Return the domains with the guest's UUID. Raises HypervisorError unless all are orphans."""
+        """Return the domains with the guest's UUID. Raises HypervisorError unless each is a paused domain or shell that
+        this or a dead secondary has left, and so may be destroyed.
+        """
         here = self._domains.all_of(self._uuid)
         for found in here:
             # The file outlives a domain that xl has destroyed, and the guest may have migrated here since.
@@ -166,18 +174,18 @@ class UuidReservation:
         return own
 
     def started(self, builder: HostIdentity | None, domid: int | None = None) -> None:
-        """Record the xl process in the incoming file, and the domid once it is known. Call this before the first write
-        to xl, which creates no domain without input.
+        """Record the xl process that creates the guest's domain (`builder`), and the domid if known, so that a later
+        secondary can remove both. Call this before the first write to xl, which creates no domain without input.
         """
         self._incoming_files.write(self._uuid, builder, domid)
 
     def created(self, domid: int | None) -> None:
-        """Add the new domain's domid to the guest's incoming file, and keep the xl process that the file names."""
+        """Record the domid of the replica's new domain, so that a later secondary can identify it as a leftover."""
         self.started(self._incoming_files.builder(self._uuid), domid)
 
     def cancel(self) -> None:
-        """Destroy the orphan named in the incoming file, because this host no longer replicates the guest. Any
-        other domain is kept: it may be the guest arriving by `xl migrate`. Raises HypervisorError.
+        """Destroy the paused domain or shell that a secondary has left for a guest that this host no longer replicates.
+        Any other domain is kept: it may be the guest arriving by `xl migrate`. Raises HypervisorError.
         """
         builder, domid = self._incoming_files.builder(self._uuid), self._incoming_files.domid(self._uuid)
         if builder is not None and any(found.domid == domid for found in self._contained()):
@@ -221,8 +229,8 @@ class OrphanedFrames(RetainedFrames):
 
 
 def stop_builder(builder: HostIdentity, grace: float, limits: XlTimeouts) -> None:
-    """Wait for the xl of an earlier process to exit, and kill it after `grace` seconds. Raises HypervisorError if it
-    survives.
+    """Wait up to `grace` seconds for `builder`, the xl process of an earlier secondary, to exit, and then kill it.
+    Raises HypervisorError if it still runs after `limits.kill` seconds.
     """
     watch = ProcessWatch(builder)
     try:
@@ -247,9 +255,9 @@ def unpause_guest(
     domid: int,
     pages: int | None = None,
 ) -> None:
-    """Store the failover phase FINISHED, start to send gratuitous ARP, and unpause the guest's complete domain.
-    `pages`: its size, for the balloon target; None: its present size. Raises CheckpointdError and OSError, but never
-    after it has unpaused the domain.
+    """Start the fully restored domain `domid` as the guest: record the failover as FINISHED, start to send gratuitous
+    ARP, and unpause it. `pages`: its size, for the balloon target; None: its present size. Raises CheckpointdError and
+    OSError, but never after it has unpaused the domain.
     """
     try:
         domains.set_memory(domid, pages)
@@ -279,16 +287,16 @@ def unpause_guest(
 
 
 class FailoverResumer:
-    """Finishes a failover that an earlier process started, after it had stored the new term and stopped the old guest.
+    """Finishes a failover that an earlier secondary process left after storing the new term and stopping the old guest.
 
     Complete epochs only (invariant 2): a domain is unpaused only if it is known to hold the last acknowledged epoch.
     That takes three conditions. The failover record is in phase SEALED (it has that epoch's memory) or FINISHED. The
     record names this domain, in the same boot. The domain is complete, which its name shows, because it is renamed
-    last. A domain that cannot have registers is destroyed. Any other stays paused, and is reported in `status`.
+    last. A domain known to have no registers is destroyed. Any other stays paused, and is reported in `status`.
 
     No split brain (invariant 4): a domain that may have run is never rebuilt. If it is gone, it has terminated or
-    migrated. The incoming file is removed before the domain is unpaused. So a missing file shows that the guest may
-    have run, even if a full disk prevented writing FINISHED.
+    migrated. The guest's file in IncomingFiles is removed before the domain is unpaused. So a missing file shows that
+    the guest may have run, even if a full disk prevented writing FINISHED.
     """
 
     def __init__(
@@ -329,8 +337,8 @@ class FailoverResumer:
         return found.domid
 
     def _destroy_unfinished(self, uuid: str) -> None:
-        """Destroy the guest's unfinished incoming domain, which remains if xl was killed together with the secondary. A
-        boot of the guest may need its memory.
+        """Destroy the partly restored domain of guest `uuid`, which remains if xl was killed together with the
+        secondary. A boot of the guest may need its memory.
         """
         for found in self._domains.all_of(uuid):
             if found.name.endswith(INCOMING) and found.domid == self._incoming_files.domid(uuid):
@@ -345,7 +353,6 @@ class FailoverResumer:
             )  # a killed xl that is stuck in the kernel cannot change the domain
 
     def _unpause(self, record: FailoverRecord, found: DomainEntry) -> None:
-        """Log that the interrupted failover continues, store the phase FINISHED, and unpause the domain."""
         log.warning(
             "%s: Resuming the interrupted failover to epoch %d (phase %s). Domain %d holds the complete epoch. No "
             "action is needed.",

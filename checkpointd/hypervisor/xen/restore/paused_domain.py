@@ -27,8 +27,8 @@ class DomainEntry:
 
     @property
     def is_contained(self) -> bool:
-        """Whether the domain is paused or a shell. It can then reach neither the network nor a volume, and so may be
-        only a copy of the guest.
+        """Whether the domain is paused or a shell, and so can reach neither the network nor a volume. Only such a
+        domain can be a leftover copy of a guest that is safe to destroy.
         """
         return self.paused or self.is_shell
 

@@ -132,8 +132,8 @@ class XlReceiver:
             self._kill(process)
 
     def abort(self) -> None:
-        """Kill xl and its helper, and destroy the domain, within the timeouts `kill` and `destroy`. Later calls do
-        nothing. Raises HypervisorError if xl or the domain remains.
+        """Kill xl and its helper process, and destroy the replica's domain. Each step has a timeout (XlTimeouts). Later
+        calls do nothing. Raises HypervisorError if xl or the domain remains.
         """
         process, self._process = self._process, None
         if process is None:
@@ -198,8 +198,9 @@ class XlReceiver:
         return process.poll() is not None
 
     def _send_until(self, done: Callable[[], bool], limit: float, failure: str) -> None:
-        """Write the pending records to xl until `done` returns True. Raises HypervisorError after `limit` seconds.
-        `done` is called once more after the deadline, because this process may have been stopped while xl did its work.
+        """Write the queued migration stream to xl until `done` returns True. After `limit` seconds, raise
+        HypervisorError with the text `failure`. `done` is called once more first, because this process may have been
+        stopped meanwhile.
         """
         deadline = self._clock() + limit
         while not self._interrupted:
@@ -216,7 +217,7 @@ class XlReceiver:
         raise HypervisorError("The wait for xl was interrupted, and its domain is discarded. No action is needed.")
 
     def _send(self) -> bool:
-        """Write pending records without blocking. Returns False if the pipe is full."""
+        """Write the queued part of the migration stream to xl without blocking. Returns False if its pipe is full."""
         try:
             while self._unsent:
                 del self._unsent[: os.write(self._pipe, self._unsent)]
@@ -233,7 +234,7 @@ class XlReceiver:
         return not (self._unsent or any(unread))
 
     def _close_descriptors(self, process: subprocess.Popen[bytes]) -> None:
-        """Close the descriptors of an xl that has exited. The monitor process that xl leaves has closed its stderr."""
+        """Close the input pipe and pidfd of an xl that has exited, and wait briefly for the rest of its stderr."""
         assert process.stdin is not None, "it has a pipe"
         process.stdin.close()
         self._pipe = -1

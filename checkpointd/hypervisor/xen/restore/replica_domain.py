@@ -63,8 +63,8 @@ class ReplicaDomain:
         allowed: AllowLists,
         clock: Callable[[], float],
     ) -> None:
-        """Create no domain yet. `candidates` returns the kinds of domain that suit a guest, in order of preference.
-        `allowed`: see permissions.require_allowed().
+        """Set up empty memory for a replica; its domain is created later. `candidates` returns the kinds of domain that
+        suit a guest, in order of preference. `allowed`: the settings and paths that the guest may use on this host.
         """
         self._memory = MappedMemory(domains, description.info.nr_pfns)
         self.address, self.lock = self._memory.address, self._memory.lock
@@ -119,7 +119,7 @@ class ReplicaDomain:
 
     @property
     def damage(self) -> Problem | None:
-        """Why the pages may no longer be those of the committed epoch."""
+        """Why the replica's memory may differ from its committed epoch, which prevents promotion; None: intact."""
         if not (self._has_run or self._memory.lost_pages):
             return None
         cause = "its domain was unpaused during a promotion that then failed" if self._has_run else "dom0 had no memory"
@@ -141,12 +141,14 @@ class ReplicaDomain:
     # ------------------------------------------------------------ while epochs arrive
 
     def maintain(self) -> None:
-        """Verify the domain, and replace it on another thread if necessary. Never blocks or raises."""
+        """Check that the replica's paused domain can still be promoted, and otherwise start to replace it on another
+        thread. Never blocks or raises.
+        """
         if not self._replacing.running and not self._verify() and self._clock() >= self._not_before:
             self._replacing.start(self._replace)
 
     def ensure(self) -> int:
-        """Return the domid of a paused domain that has all pages. Creates one if necessary."""
+        """Return the domid of a paused domain that holds all of the replica's pages. Creates one if necessary."""
         self._replacing.wait()
         if not self._verify():
             self._build()
@@ -154,7 +156,9 @@ class ReplicaDomain:
         return self.domid
 
     def move_to_dom0(self, interrupted: Callable[[], bool]) -> None:
-        """Destroy the domain, and keep the pages in this process's memory until maintain() or ensure()."""
+        """Move the replica's pages into this process's memory, and destroy their domain; maintain() or ensure() creates
+        a new one. The move is abandoned if `interrupted` returns True. Raises HypervisorError if dom0 is too small.
+        """
         self._cancel()
         if (needed := self._memory.size_in_xen) > (free := available_memory()):
             raise HypervisorError(

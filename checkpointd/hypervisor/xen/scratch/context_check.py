@@ -52,9 +52,9 @@ class ContextCheck:
         self._scratch: ScratchDomain | None = None  # created in advance for that check
 
     def start(self, info: DomainInfo, static_records: bytes) -> None:
-        """Start to create the scratch domain, unless the guest's domain has passed the check. Does not wait. `info`
-        must have passed permissions.require_allowed(), because its device model is executed. Raises
-        UnsupportedGuestError if the guest's domain has already failed the check, because a retry would fail too.
+        """Begin to test whether Xen can load the guest's CPU state: start to create a scratch domain for finish(). Does
+        nothing if the guest's present domain has passed this test, and raises UnsupportedGuestError if it has failed.
+        `info` must have passed permissions.require_allowed(), because its device model is executed.
         """
         last = self._info
         same = last is not None and (last.host, last.domid, self._static) == (info.host, info.domid, static_records)
@@ -69,9 +69,9 @@ class ContextCheck:
             self._scratch = self._create(info)
 
     def finish(self, records: bytes) -> None:
-        """If a check is due, load an epoch's CPU and platform `records` into the scratch domain, and destroy that
-        domain. Waits for its creation. Raises UnsupportedGuestError if Xen rejects the guest's state; the check then
-        stays due.
+        """Complete the test that start() has begun, if any: wait for the scratch domain, load an epoch's CPU and
+        platform `records` into it, and destroy it. Raises UnsupportedGuestError if Xen rejects them; the next call then
+        tests again. Any other failure is logged, and sets `unverified`.
         """
         if not self._due or self._info is None:
             return
@@ -95,7 +95,7 @@ class ContextCheck:
         self._due = False
 
     def cancel(self) -> None:
-        """Destroy the scratch domain, if there is one. Does not wait. A check that is due stays due."""
+        """Start to destroy the scratch domain, if there is one. If the test is unfinished, finish() creates another."""
         if self._scratch is not None:
             self._scratch.close()
             self._scratch = None

@@ -74,7 +74,7 @@ class Program:
     """Has the self-test's guest make hypercalls, through its mailbox page. The methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int) -> None:
-        """Map the mailbox page of domain `domid`, and set the program's hypercall counter to 0."""
+        """Map the page that passes hypercalls to the self-test's guest `domid`, and zero its hypercall counter."""
         self.calls = 0  # the value that the counter must have
         self._libs = libs
         page = ffi.new("void **")
@@ -86,30 +86,30 @@ class Program:
         self._mailbox[_CALL] = 0
 
     def xen_version(self) -> tuple[int, int]:
-        """Have the program query Xen's major and minor version."""
+        """Return Xen's major and minor version, as the self-test's guest gets them from a hypercall."""
         self._start(_XEN_VERSION, _VERSION, b"")
         return divmod(self.result(), 1 << 16)
 
     def release(self, pfn: int) -> bool:
-        """Have the program return a page to Xen, as a balloon driver does. Returns whether Xen took it."""
+        """Make the self-test's guest free page `pfn`, as a balloon driver does. Returns whether that succeeded."""
         pfns = _address(_DATA) + _RESERVATION.size
         request = _RESERVATION.pack(pfns, 1, 0, 0, _DOMID_SELF) + pfn.to_bytes(4, "little")
         self._start(_MEMORY_OP, _DECREASE_RESERVATION, request)
         return self.result() == 1
 
     def start_suspend(self) -> None:
-        """Have the program suspend its domain. Call result() after the resume."""
+        """Make the self-test's guest suspend its domain, without waiting. Call result() after the resume."""
         self._start(_SCHED_OP, _SHUTDOWN, lib.XEN_SHUTDOWN_SUSPEND.to_bytes(4, "little"))
 
     def result(self) -> int:
-        """Wait until the current hypercall has returned, and return its result."""
+        """Wait until the self-test's guest has completed the last requested hypercall, and return its result."""
         wait_until(lambda: not self._mailbox[_CALL], "The scratch domain has not completed a hypercall")
         self.calls += 1
         return int(self._mailbox[_RESULT])
 
     @property
     def ebp(self) -> int:
-        """The guest's EBP register after the last hypercall. The program never changes it."""
+        """The EBP register of the self-test's guest after its last hypercall. Only a loaded context changes it."""
         return int(self._mailbox[_EBP])
 
     def close(self) -> None:
@@ -122,5 +122,5 @@ class Program:
 
 
 def _address(index: int) -> int:
-    """Return the guest's address of a word of the mailbox."""
+    """Return the guest address of the 32-bit word `index` in the page through which dom0 requests hypercalls."""
     return _MAILBOX * PAGE_SIZE + 4 * index

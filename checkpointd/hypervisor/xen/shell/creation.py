@@ -66,7 +66,9 @@ def _run_libxl(config: str, started: Callable[[HostIdentity], None], interrupt: 
 
 
 def _wait_for(process: subprocess.Popen[bytes], config: str, interrupt: threading.Event) -> None:
-    """Pass `config` to the process, and wait until it exits. Raises HypervisorError at an interrupt or a timeout."""
+    """Write `config` to the `process` that creates a shell, and wait until it exits. Raises HypervisorError at a
+    timeout, or once `interrupt` is set.
+    """
     assert process.stdin is not None, "it is a pipe"
     with contextlib.suppress(BrokenPipeError), process.stdin:  # the exit code shows the failure
         process.stdin.write(config.encode())

@@ -33,7 +33,9 @@ class ContextLoader:
         )
 
     def reset_vcpus(self) -> None:
-        """Take all vCPUs offline until load(). This also unblocks those that were idle, which load() does not."""
+        """Take all of the shell's vCPUs offline until load(). This also clears Xen's blocked flag of idle vCPUs, which
+        load() alone would leave set.
+        """
         for vcpu in range(_state(self._libs, self._domid).max_vcpu_id + 1):
             self._check(lib.xen_reset_vcpu(self._libs, self._domid, vcpu), f"reset vCPU {vcpu}")
 
@@ -42,7 +44,7 @@ class ContextLoader:
         return all(context.params.get(param) == pfn for param, pfn in self.rings.items())
 
     def load(self, context: CheckpointContext) -> None:
-        """Load the clock and the registers. vCPUs that are offline in the checkpoint stay offline."""
+        """Load a checkpoint's clock and registers into the shell. vCPUs that are offline in `context` stay offline."""
         libs, domid, tsc = self._libs, self._domid, context.tsc
         self._check(lib.xen_set_tsc(libs, domid, tsc.mode, tsc.khz, tsc.nsec, tsc.incarnation), "set the TSC")
         for param, value in context.params.items():
@@ -51,8 +53,8 @@ class ContextLoader:
         self._check(lib.xen_set_context(libs, domid, ffi.from_buffer("uint8_t[]", hvm), len(hvm)), "load the registers")
 
     def follow_balloon(self, store: Xenstore) -> None:
-        """Set the balloon target to the domain's size, because the guest reads the target when it resumes. A target
-        within libxl's slack of that size is already the primary's, and is kept.
+        """Set the shell's balloon target to its present size, so that the guest does not resize itself when it resumes.
+        A target that differs from that size by at most SLACK KiB is kept.
         """
         size = _state(self._libs, self._domid).tot_pages * PAGE_KIB
         if abs(_target(store, self._domid) - size) > SLACK:

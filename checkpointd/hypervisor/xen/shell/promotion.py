@@ -167,9 +167,9 @@ class ShellHost:
         OverlayDevices(uuid).remove()
 
     def adopt_orphans(self, with_shell: set[str]) -> dict[str, MapPages]:
-        """Destroy the secondary VMs and overlay devices of earlier secondary processes, and return by UUID a function
-        that retains the memory of each orphaned replica. The domain of a sealed failover is kept. `with_shell`: the
-        UUIDs of all shells and incoming domains. See Hypervisor.
+        """Destroy the secondary VMs and overlay devices of earlier secondary processes. Returns, by UUID, a function
+        that retains the memory of each replica that they have left. A domain that an interrupted failover can still
+        promote is kept. `with_shell`: the UUIDs of all shells and incoming domains on this host. Errors are logged.
         """
         retained: dict[str, MapPages] = {}
         for uuid in sorted(with_shell | {each for each in overlay_devices.guests() if not is_drill_copy(each)}):

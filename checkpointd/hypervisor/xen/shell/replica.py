@@ -91,7 +91,7 @@ class ReplicaShell:
         self._interrupted.set()
 
     def abandon(self) -> None:
-        """Do nothing: a shell outlasts this process anyway, because no xl process is waiting on it."""
+        """Leave the shell for the next secondary process. That needs no action, because it outlasts this process."""
 
     def abort(self) -> None:
         if not self._may_exist:

@@ -29,9 +29,9 @@ def with_memory_for(config: str, pages: int) -> str:
 
 
 def balloon_target(size: int, target: int, video: int, most: int) -> int:
-    """Return the balloon target that keeps a domain at its present `size`. That is the existing `target` if they differ
-    only by rounding, SLACK and unused video RAM. `size` and the maximum `most` include the `video` RAM, and targets do
-    not. All are in KiB.
+    """Return the balloon target that keeps a domain at its present `size`, up to its maximum `most`. The existing
+    `target` is kept if it differs only by rounding, libxl's slack and unused video RAM. `size` and `most` include the
+    `video` RAM, and targets do not. All are in KiB.
     """
     if size - video - 2 * SLACK <= target <= size + 2 * SLACK:
         return target

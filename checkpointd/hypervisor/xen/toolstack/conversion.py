@@ -115,7 +115,7 @@ def _vif(string: str, nic: Mapping[str, Any], *, virtio: bool) -> str:
 
 
 def boot_disk(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Return the disk from which a BIOS would boot."""
+    """Return the disk from which a BIOS would boot: the first by vdev that is not a CD. None if `config` has none."""
     disks = [each for each in config.get("disks", ()) if not each.get("is_cdrom")]
     return min(disks, key=lambda disk: re.sub("^(xv|h|s)d", "", disk["vdev"]), default=None)
 

@@ -235,7 +235,7 @@ def problems(build: BuildInfo) -> list[Problem]:
 
 
 def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
-    """Return each known problem, with whether it applies to this guest."""
+    """Return every build problem that can prevent protection, each as (whether this guest has it, problem)."""
 
     def rule(applies: bool, code: ProblemCode, message: str, hint: str) -> tuple[bool, Problem]:
         return applies, Problem(code, message, hint)

@@ -54,8 +54,8 @@ class LastDomains:
         self._lock = threading.RLock()
 
     def listing(self) -> AbstractContextManager[object]:
-        """Return the lock to hold from the start of a listing of the domains until complete() has returned. Otherwise
-        an outdated listing could recreate a file that clear() has just removed.
+        """Return the lock to hold from the start of a query of Xen's domains until complete() has stored its result.
+        Otherwise an outdated result could recreate the record of a guest that clear() has just removed.
         """
         return self._lock
 
@@ -68,8 +68,9 @@ class LastDomains:
             (self._directory / f"{uuid}.last").unlink(missing_ok=True)
 
     def complete(self, present: Mapping[str, LocalGuest]) -> dict[str, LocalGuest]:
-        """Record the guests in `present`, which have a domain, and return them together with the guests whose domain is
-        gone. Such a guest is UNKNOWN while xl may still recreate it, and then has the reason for its end.
+        """Record the guests in `present`, which have a domain, and return them by UUID together with the recorded
+        guests whose domain is gone. Those have the state UNKNOWN while xl may still recreate them, and later the reason
+        for their end.
         """
         known, guests = self._read_all(), dict(present)
         for uuid, guest in present.items():
@@ -108,7 +109,7 @@ class LastDomains:
         return xl_log.last_end(name, lambda modified: since <= modified <= time.time()) is EndReason.CRASH
 
     def _written_at(self, uuid: str) -> float:
-        """Return the Unix time of the last write to the guest's file; the current time if it was just removed."""
+        """Return the Unix time at which the guest's file UUID.last was written; the current time if it is missing."""
         try:
             return (self._directory / f"{uuid}.last").stat().st_mtime
         except OSError:

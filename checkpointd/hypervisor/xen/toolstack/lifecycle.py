@@ -116,7 +116,7 @@ class Toolstack(Protocol):
     def configuration(self, domid: int) -> str: ...
 
     def dump_core(self, domid: int, uuid: str) -> None:
-        """Replace the guest's core dump. A failure is only logged, because it must not keep the guest down."""
+        """Write a core dump of the domain over the guest's previous one. A failure is only logged."""
         ...
 
     def destroy(self, domid: int) -> None: ...
@@ -180,8 +180,8 @@ def handle_shutdown(
 
 
 def _configuration(info: DomainInfo, toolstack: Toolstack) -> str:
-    """Read the current configuration, because devices and memory may have changed. Fall back to the one from the start
-    of protection.
+    """Return the guest's libxl configuration, as the toolstack has it now: devices and memory may have changed. If that
+    cannot be read, return the one in `info`, from the start of protection.
     """
     try:
         return toolstack.configuration(info.domid)

@@ -78,9 +78,10 @@ def follow(
     on_end: EndRecorder,
     defer: Callable[[], None] | None = None,
 ) -> None:
-    """Apply the guest's shutdown actions until it has no domain for which `is_ours` returns True. `wait` returns when
-    a domain may have shut down or disappeared. `on_end` gets the reason before a domain is removed. `defer` waits for
-    another toolstack to act first. Raises HypervisorError.
+    """Destroy, restart or preserve the domain at each shutdown, as configured, and follow the guest across reboots.
+    Returns once it is not restarted, or `is_ours(domid)` is False. `wait` returns when a domain may have shut down or
+    disappeared. `on_end` gets the reason before a domain is removed. `defer` waits for another toolstack to act first.
+    Raises HypervisorError.
     """
     while is_ours(domid):
         stopped = toolstack.stopped(domid, uuid)

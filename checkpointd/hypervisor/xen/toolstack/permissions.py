@@ -104,10 +104,10 @@ class Setting(NamedTuple):
 def require_allowed(
     config: str, allowed: AllowLists, replicated: Collection[str] | None = None, *, resolve: bool = True
 ) -> None:
-    """Raise HypervisorError unless each privileged setting of `config` (libxl's JSON) is `allowed`.
+    """Raise HypervisorError unless each setting of `config` (libxl's JSON) that gives access to dom0 is `allowed`.
 
     `replicated`: the vdevs of the disks whose volumes this secondary has accepted. None: all that are configured for
-    replication. `resolve`: see Hypervisor.require_allowed(); without it, there is no I/O.
+    replication. `resolve`: also follow the links in paths and check their targets, which may block on file systems.
     """
     try:
         settings = dict.fromkeys(privileged_settings(config, replicated))
@@ -120,7 +120,7 @@ def require_allowed(
 
 
 def require_volumes(paths: Iterable[Path], allowed: AllowLists) -> None:
-    """Raise HypervisorError unless this host's lists allow each of `paths` as the volume of a replicated disk."""
+    """Raise HypervisorError unless `allowed` permits each of `paths` as the volume of a replicated disk."""
     _require(_settings_in([*map(str, paths)], "disks", "pdev_path"), allowed, resolve=True)
 
 
@@ -162,8 +162,9 @@ def _objection(setting: Setting, allowed: AllowLists, *, resolve: bool) -> str |
 
 
 def privileged_settings(config: str, replicated: Collection[str] | None = None) -> Iterator[Setting]:
-    """Yield the settings of `config` (libxl's JSON) that need this host's permission. `replicated`: as for
-    require_allowed(). Raises ValueError, TypeError, AttributeError or RecursionError if `config` is malformed.
+    """Yield the settings of `config` (libxl's JSON) that give access to dom0, and so need this host's permission.
+    `replicated`: the vdevs of the disks whose volumes this secondary has accepted; None: all replicated disks. Raises
+    ValueError, TypeError, AttributeError or RecursionError if `config` is malformed.
     """
     document = json.loads(config, object_pairs_hook=_unambiguous)
     build = document.get("b_info", {})

@@ -105,7 +105,9 @@ def new_domain_config(config: str) -> str:
 
 
 def lost_kib(config: str) -> int:
-    """Return the KiB between the domain's last target (`xl mem-set`) and its maximum, which the new domain loses."""
+    """Return by how many KiB the memory maximum of a domain with `config` shrinks when it is recreated: the difference
+    between that maximum and its last target (`xl mem-set`).
+    """
     build = json.loads(config).get("b_info", {})
     target = int(build.get("target_memkb", 0))
     return max(0, int(build.get("max_memkb", 0)) - target) if target else 0

@@ -72,7 +72,7 @@ _KNOWN_DEVICES: Final = ("disks", "nics", "vfbs", "vkbs", "channels")
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """One thing that libxl needs from the host."""
+    """One thing that libxl needs from this host to restore a guest, such as a bridge, with a test for it."""
 
     name: str  # for the operator, such as "bridge xenbr0"
     # Takes the host's root directory, and returns whether the requirement is met. May block on file systems, and may
@@ -112,8 +112,8 @@ def slow_bridges(config: str, root: str = "/") -> list[str]:
 
 
 def attachments(config: str, domid: int | None) -> tuple[Attachment, ...]:
-    """Return how the guest's vifs reach the network. `domid`: None unless it runs on this host. Nothing is known about
-    a vif in a driver domain, or with a custom script.
+    """Return the bridge or routing device of each vif in `config` (libxl's JSON). `domid`: None unless the guest runs
+    on this host. Omits a vif in a driver domain, or with a custom script.
     """
     found: list[Attachment] = []
     with suppress(ValueError, TypeError, AttributeError, RecursionError):  # requirements_of() reports these
@@ -130,8 +130,8 @@ def attachments(config: str, domid: int | None) -> tuple[Attachment, ...]:
 
 
 def requirements_of(config: str, root: Path | None = None) -> list[Requirement]:
-    """List the requirements of `config`, each once. With `root`, read the hotplug scripts below it and add what they
-    need. A malformed configuration has none: permissions.require_allowed() rejects it.
+    """List what this host needs to restore the guest of `config` (libxl's JSON), such as files and bridges. With
+    `root`, also read the hotplug scripts below it and add what they need. Empty if `config` is malformed.
     """
     try:
         fields = json.loads(config)
@@ -317,7 +317,7 @@ def _driver_domain(device: Fields) -> object:
 
 
 def _is_qdisk(disk: Fields) -> bool:
-    """Return whether QEMU in dom0 serves a disk. Without a backend, libxl chooses blkback for raw images only."""
+    """Return whether QEMU in dom0 serves `disk`: its backend is qdisk, or is unset and its format is not raw."""
     by_format = disk.get("format", "raw") != "raw" and not disk.get("backend")
     return (disk.get("backend") == "qdisk" or by_format) and not _driver_domain(disk)
 

@@ -47,9 +47,7 @@ def last_end(name: str, is_current: Callable[[float], bool]) -> EndReason | None
 
 
 def is_truncated(name: str) -> bool:
-    """Return whether an xl log of the guest `name` may have lost the end of its last domain: the log does not record
-    that end, and its file system is full.
-    """
+    """Return whether a full file system may have kept xl from logging why the last domain of guest `name` has ended."""
     for path in _paths(name):
         with suppress(OSError):
             if not os.statvfs(path).f_bavail and not _END.search(
