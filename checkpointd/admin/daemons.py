@@ -68,7 +68,7 @@ def query_all(run_dir: Path) -> tuple[DaemonStatus, ...]:
 
 
 def query(entry: registry.DaemonEntry) -> DaemonStatus:
-    """Query one daemon. A failure is returned in `error`."""
+    """Request one daemon's status. Raises nothing: a failure is returned in the result's field `error`."""
     daemon = DaemonStatus(**asdict(entry))
     try:
         reply = send_command(entry, requests.Status(), tolerant_timeout_factor())
@@ -105,7 +105,7 @@ def guests_of(daemons: Iterable[DaemonStatus]) -> list[GuestStatus]:
 
 
 def only(uuids: Container[str], daemons: Iterable[DaemonStatus]) -> tuple[DaemonStatus, ...]:
-    """Limit `daemons` to these guests. A daemon without one of them is kept only if it has an error."""
+    """Return `daemons` with only the guests in `uuids`. A daemon with neither a guest nor an error is omitted."""
     limited = (replace(each, domains=tuple(guest for guest in each.domains if guest.uuid in uuids)) for each in daemons)
     return tuple(daemon for daemon in limited if daemon.domains or daemon.error)
 
@@ -114,7 +114,7 @@ def only(uuids: Container[str], daemons: Iterable[DaemonStatus]) -> tuple[Daemon
 
 
 def blocked_guests(run_dir: Path, daemons: Iterable[DaemonStatus] = ()) -> list[BlockedGuest]:
-    """Return the guests whose primary has exited and left their output blocked, unless `daemons` has a new one."""
+    """Return the guests whose output an exited primary has left blocked, unless `daemons` has a new primary."""
     blocked = blocked_outputs(run_dir, {each.uuid for each in guests_of(daemons) if isinstance(each, PrimaryStatus)})
     return [output_blocked(guest.uuid, guest.name, guest.domid, guest.options) for guest in blocked]
 

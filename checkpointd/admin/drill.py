@@ -74,8 +74,9 @@ def installed_probe(name: str) -> str:
 def drill(
     secondary: DaemonEntry, guest: ReplicaStatus, settings: DrillSettings, command: str, output: Output
 ) -> DrillResult:
-    """Run a drill, with the shell `command` as its probe if `settings` has one. The copy is removed on return, or else
-    after this process has exited. Raises DrillAbortedError if the drill is refused or the secondary fails.
+    """Have the secondary run a drill of `guest`, and return its result. If `settings` requests a probe, this process
+    runs the shell `command` as that. The drill's copy of the guest is removed even if this process dies. Raises
+    DrillAbortedError if the drill is refused or the secondary fails.
     """
     client, factor = identify(), tolerant_timeout_factor()
 

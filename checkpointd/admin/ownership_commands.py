@@ -64,7 +64,7 @@ def force(run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, u
 
 
 def _cluster_guest(membership: Membership, run_dir: Path, name: str, namespace: str | None) -> StoredGuest | None:
-    """Return this host's record of a guest of the cluster, which is created if it was lost. None: it is in a pair."""
+    """Return this host's ownership record of the guest `name`, recreating a lost one; None for a guest of a pair."""
     cluster_overrides.ensure_record(membership, run_dir, name)
     guest = ownership_overrides.find(
         membership.state_dir, name, namespace, lambda each: each.record.arbiter is ArbiterKind.CLUSTER
@@ -73,7 +73,9 @@ def _cluster_guest(membership: Membership, run_dir: Path, name: str, namespace: 
 
 
 def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> OverrideReport:
-    """Resume a guest from its memory replica without fencing, or else promote its replica disks."""
+    """Execute `failover --force`: resume the guest `name` from this host's replica, without a fence. If the replica has
+    no memory, make this host the owner of its disks, so that the guest can boot from them.
+    """
     secondary, replica = daemons.find(run_dir, ReplicaStatus, name) or (None, None)
     if secondary and replica and replica.can_force:
         return _resume_replica(secondary, replica)

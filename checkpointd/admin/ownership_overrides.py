@@ -105,11 +105,11 @@ class StoredGuest:
 
 
 def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[StoredGuest], bool]) -> StoredGuest:
-    """Return the record of a guest, by UUID or name. Embedded guests may have one in several namespaces; without
-    `namespace` the one that `prefer` accepts is taken. Raises UsageError if there is none, or more than one.
+    """Return this host's ownership record of `guest`, a name or UUID. `namespace` limits the search to one namespace of
+    embedded guests. Of several matches, those that `prefer` accepts win. Raises UsageError unless exactly one remains.
 
-    A damaged record that is specified by its UUID is replaced by one with an unknown copy. Raises StateError after an
-    I/O error, and for a damaged or newer record if no other one matches.
+    If `guest` is the UUID of a damaged record, that is replaced by a record that marks the disks as unverified. Raises
+    StateError after an I/O error, and if nothing matches while a record is damaged or from a newer release.
     """
     found: list[StoredGuest] = []
     errors: list[StateError] = []
@@ -278,7 +278,9 @@ def _is_overridden(guest: StoredGuest, volumes: Sequence[VolumeProbe], run_dir: 
 
 
 def _mismatch(record: Ownership, volumes: Sequence[VolumeProbe], objection: Problem | None) -> str:
-    """Return why the volumes may not hold the data that the record's generations describe; "" if they do hold it."""
+    """Return why `volumes` may not hold the data that the ownership record describes; "" if they do. `objection` is the
+    peer's reason against a start here, which may reveal missing writes.
+    """
     if not record.generations:
         return "the record does not describe them"
     for probe in volumes:
@@ -304,8 +306,8 @@ def _query_peer(guest: StoredGuest, disks: Mapping[str, Path], domain: str) -> P
 
 
 def _report_of(record: Ownership, objection: Problem | None) -> OverrideReport:
-    """Return an OverrideReport that lists what the peer's reply has and has not verified. `objection` is the result of
-    _query_peer().
+    """Return an override's report of what is and is not verified about the guest's other host. `objection` is that
+    host's reason against a start here, or the failure to reach it; None if it has no objection.
     """
     peer = record.peer.host if record.peer else None
     if objection is None:
@@ -404,7 +406,9 @@ def discard(guest: StoredGuest) -> bool:
 
 
 def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
-    """Raise OwnershipError unless the guest is off, and only the content of its volumes may keep it from booting."""
+    """Raise OwnershipError if `disk accept` cannot help: the guest is running here, or the start gate would refuse it
+    for a reason other than the content of its volumes.
+    """
     record = guest.record
     if running := guest.running(run_dir):
         raise OwnershipError(
@@ -418,9 +422,9 @@ def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
 
 
 def volumes_to_accept(guest: StoredGuest, named: Mapping[str, Path], removed: str = "") -> dict[str, AcceptedVolume]:
-    """Return the volumes that `disk accept` would accept, by disk, each with the consent to boot its present content.
-    `named` has paths that replace the recorded ones. With `removed`, the name of a removed disk, return only the volume
-    that takes its place. Raises UsageError and VolumeError.
+    """Return the volumes that `disk accept` would accept, by disk name, each with the consent to boot its present
+    content. `named` has the operator's paths, by disk name, which replace those in the ownership record. If `removed`
+    names a removed disk, return only the volume that takes its place. Raises UsageError and VolumeError.
     """
     record = guest.record
     recorded = {disk: Path(path) for disk, path in record.paths.items()}

@@ -183,7 +183,7 @@ def status_of(
 
 
 def _guests(local: LocalFacts, cluster: ClusterSummary | None) -> tuple[list[GuestSummary], list[GuestSummary]]:
-    """Return the current guests, and those whose protection was ended."""
+    """Return two lists: the guests that `status` shows by default, and those whose protection was ended or refused."""
     managed, left = (cluster.guests, cluster.left) if cluster else ((), {})
     guests = [_LocalGuest(guest.uuid, local).added_to(guest) for guest in managed]
     former: list[GuestSummary] = []
@@ -302,7 +302,9 @@ class _LocalGuest:
         self._needs_primary = uuid in local.without_primary and not (self._has_primary or self._is_served)
 
     def summary(self) -> GuestSummary | None:
-        """Summarize the guest as one of a pair. None: it has only a record, which needs no attention."""
+        """Return the summary of a guest outside the cluster; None if this host has only an ownership record of it,
+        without any problem.
+        """
         if not (verdicts := list(self._verdicts())):
             return None
         state, detail = worst(verdicts)
@@ -328,7 +330,7 @@ class _LocalGuest:
         )
 
     def added_to(self, guest: GuestSummary) -> GuestSummary:
-        """Return the cluster's summary of the guest, with the faults of this host's record."""
+        """Return the summary `guest`, plus any split brain or read error in this host's ownership record of it."""
         if self._unreadable and self._local.name in (guest.host, guest.standby):
             state, detail = worst([(GuestState.UNKNOWN, self._unreadable), (guest.state, guest.detail)])
             guest = replace(guest, state=state, detail=detail, lag_ns=None)
@@ -373,7 +375,7 @@ class _LocalGuest:
 
     @property
     def _replica(self) -> ReplicaStatus | None:
-        """The secondary's status, unless it only describes an earlier session or failover."""
+        """The local secondary's status of the guest; None if it has none, or that of a past session or failover."""
         status = self._secondary
         return None if status is None or status.inactive or status.state is SecondaryState.ACTIVE else status
 
@@ -414,7 +416,7 @@ class _LocalGuest:
 
 
 def _with_advice(role: GuestStatus) -> Verdict:
-    """Return a daemon's verdict on a guest of a pair, with a pointer to the runbook added to the problem's hint."""
+    """Return a guest's state and problem from a pair daemon's status, with a runbook reference added to the hint."""
     state, problem = role.verdict
     if problem is None:
         return state, None

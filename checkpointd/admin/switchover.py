@@ -57,7 +57,7 @@ class _Moved:
 
 
 class _PrimaryExitedError(DaemonError):
-    """The guest's primary has exited during a switchover, so no process continues that."""
+    """The guest's primary has exited during a switchover, so no process will continue the switchover."""
 
 
 class _Move(Protocol):

@@ -95,7 +95,7 @@ class Survey:
         return self.reports[host].guests.get(uuid, GuestReport()) if host in self.reports else GuestReport()
 
     def is_running(self, uuid: str) -> bool:
-        """Return whether the guest's owner has adopted its record and runs it."""
+        """Return whether a guest's owner reports a running domain, and an ownership record that names it as owner."""
         record = self.state.guests[uuid].record
         report = self.report(record.owner, uuid)
         return report.domain is DomainState.RUNNING and report.stored is not None and report.stored.is_owner
@@ -154,7 +154,9 @@ class ClusterClient(Closing):
         self.store.close()
 
     def survey(self, *, members: bool = False) -> Survey:
-        """Read etcd, or else the hosts' copies of it, and query all agents. `members`: also test each etcd member."""
+        """Read etcd, query all agents, and return the result as a Survey. If etcd is unavailable, use the hosts' stored
+        copies of its content. With `members`, also test the health of each etcd member.
+        """
         known = self.store.cached() or ClusterState()
         with ThreadPoolExecutor() as pool:
             health = pool.submit(self.store.health) if members else None
@@ -174,7 +176,7 @@ class ClusterClient(Closing):
         return list((self.store.cached() or self.store.read()).hosts.values())
 
     def history(self, hosts: Collection[Host], guest: str | None = None) -> History:
-        """Merge the events of these hosts, by their clocks. `guest`: only those of this name or UUID."""
+        """Fetch these hosts' events, and merge them by time. `guest`, a name or UUID, selects one guest's events."""
         results = self.rpc.call_all(hosts, requests.History(guest), self._timeout)
         events, missing = [], []
         for host in hosts:
@@ -192,7 +194,7 @@ class ClusterClient(Closing):
         self, hosts: Collection[Host], timeout: float | None = None
     ) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
         """Query the agents of these hosts. Return their reports, and the statuses of their daemons' guests, both by
-        host. A host that fails to reply is omitted. `timeout`: see RpcClient.call().
+        host. A host that fails to reply is omitted. `timeout`, in s, replaces each request's default timeout.
         """
         with ThreadPoolExecutor(1) as pool:
             statuses = pool.submit(self.rpc.call_all, hosts, requests.DaemonStatuses(), timeout)
@@ -203,7 +205,7 @@ class ClusterClient(Closing):
         }
 
     def _merge_copies(self, state: ClusterState, up: Iterable[HostId]) -> ClusterState:
-        """Return `state`, this host's copy of etcd, with the later records and further hosts in the agents' copies."""
+        """Return `state` plus any further hosts and later records in the copies of etcd on the hosts `up`."""
         hosts = [state.hosts[host] for host in up]
         for copy in self.rpc.call_all(hosts, requests.CachedState(), self._timeout).values():
             if isinstance(copy, ClusterState):

@@ -29,8 +29,8 @@ _ZONES: Final = "zones"
 def check_in_cluster(
     membership: Membership, facts: Facts, uuid: str, output: Output
 ) -> tuple[list[CheckResult], Host | None]:
-    """Return all results for a guest that runs on this host, and the host that `protect` would try first as its
-    standby. Raises nothing.
+    """Run `checkpointd check` for a guest on this host, including the cluster's checks. Return the results, and the
+    host that `protect` would try first as the guest's standby, if any. Raises nothing.
     """
     results = run_checks(facts)
     try:

@@ -109,8 +109,8 @@ class Operations(Procedure):
             self._await_options(uuid)
 
     def _await_standbys(self, standby: str | None) -> Survey:
-        """Return the current state. If the only possible standbys have just joined or booted, first wait until they
-        are ready, at most PATIENCE.
+        """Wait for up to PATIENCE until the host named `standby`, or else two hosts, are ready for replicas, which
+        takes a moment after a join or boot. Return a new survey of the cluster, also after the timeout.
         """
         while True:
             survey = self._begin()
@@ -122,7 +122,9 @@ class Operations(Procedure):
             time.sleep(self.interval)
 
     def _examine(self, survey: Survey, name: str, wanted: Host | None, *, virtio: bool) -> NewGuest:
-        """Find a guest that is to join the cluster, and have its host check it."""
+        """Find the running guest `name` that is to join the cluster, and have its host plan the changes that it needs.
+        `wanted` is the standby that the operator has named, and `virtio` requests a conversion to a virtio guest.
+        """
         owner, info = self._locate(survey, name)
         if known := survey.find(info.uuid):
             raise UsageError(f"This guest is in the cluster as {known.name}. {UNCHANGED} Use that name.")
@@ -353,7 +355,9 @@ class Operations(Procedure):
             )
 
     def _purge(self, uuid: str, owner: Host, hosts: list[Host]) -> None:
-        """Have each host remove its replica, if the owner's copy contains it (cluster/local/purge.py)."""
+        """Have each of `hosts` remove its volumes of a guest's replica, provided that the copy on `owner` contains
+        their data. Raises ClusterError, after trying all hosts, if any has failed.
+        """
         rpc, failures = self._client.rpc, []
         samples = rpc.call_all(hosts, requests.SampleReplica(uuid))
         for host in sorted(hosts, key=lambda host: host.name):
@@ -445,7 +449,7 @@ class Operations(Procedure):
         return target
 
     def _warn_of_added_disks(self, spec: GuestSpec, owner: Host) -> None:
-        """Warn if a guest that is about to leave its owner has a new definition that cannot follow it."""
+        """Warn that a move from `owner` may cancel a pending `configure`, if that has added or resized disks there."""
         if spec.change_host == owner.id:
             self._output.warn(
                 f"The disks that `configure` has changed for {spec.name} stay on {owner.name}. A boot on another host "
@@ -453,7 +457,7 @@ class Operations(Procedure):
             )
 
     def _is_switching(self, survey: Survey, uuid: str) -> bool:
-        """Return whether to wait for the end of a handover, a failover or a boot."""
+        """Return whether a guest is in a handover, a failover or a boot, and has been for less than PATIENCE."""
         is_switching = survey.guest(uuid).state is GuestState.SWITCHING
         return not self._has_lasted(f"switching {uuid}", is_switching) and is_switching
 
@@ -468,7 +472,7 @@ class Operations(Procedure):
             self._output.line(f"The move of {guest.name} to {guest.moving_to} is cancelled.")
 
     def withdraw_move(self, survey: Survey, uuid: str, target: Host) -> None:
-        """Withdraw the request of request_move(). A handover that has begun is not affected."""
+        """Clear a guest's requested switchover to `target` in etcd. A handover that has already begun continues."""
         self._modify(
             survey, uuid, lambda it: replace(it.spec, move_to=None) if it.spec.move_to == target.id else it.spec
         )

@@ -70,7 +70,7 @@ def check_name(name: str, kind: str = "host") -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinRequest:
-    """The options of `cluster join`. None: as in an earlier join, or else the default."""
+    """The options of `cluster join`. One that is None keeps its value from an earlier join, or else has its default."""
 
     endpoints: tuple[str, ...]  # from etcd.parse_endpoints()
     certificates: Path | None = None
@@ -189,8 +189,8 @@ def _last_entry(membership: Membership | None) -> Host | None:
 
 
 def _announce(client: EtcdClient, snapshot: store.Snapshot, membership: Membership, files: Mapping[str, bytes]) -> None:
-    """Write this host's last entry to a restored etcd, which proves to `cluster rebuild` that it has a valid
-    certificate. Also record there if the CA has changed.
+    """Write this host's last known Host entry to a restored etcd, which proves to `cluster rebuild` that it has a valid
+    certificate. If the new certificate `files` have another CA than the installed one, record that in etcd too.
     """
     values = {entry.id: codec.dumps(entry)} if (entry := _last_entry(membership)) else {}
     former = membership.directory / CA_CERTIFICATE
@@ -236,7 +236,9 @@ def _own_entry(state: ClusterState, key: str, fingerprint: Fingerprint) -> Host 
 
 
 def _require_same_host(entry: Host, name: str, snapshot: store.Snapshot) -> None:
-    """Raise ClusterError if the entry with this host's key may be that of another machine with an equal fingerprint."""
+    """Raise ClusterError if etcd's `entry`, which has this host's key, may belong to a machine of which this one is a
+    clone: it has another name than `name`, or its heartbeat in etcd has another boot ID.
+    """
     if name != entry.name:
         raise ClusterError(
             f"This host has the key of {entry.name}. Nothing was changed. If it is that host, pass `--name "
@@ -263,8 +265,8 @@ def _require_down(client: EtcdClient, host: Host, timeout_factor: float) -> None
 
 
 def _complete_replacement(cluster: ClusterStore, host: Host) -> str:
-    """After `join --replace`, store a copy of etcd, and take the old member's ownership records out of the cluster, as
-    `failover --force` needs. Return a message for the operator that lists the guests that need that command.
+    """Complete `join --replace` so that `failover --force` can work: store a copy of etcd, and mark this host's
+    ownership records as outside the cluster. Return a message for the operator with the guests that need that command.
     """
     guests = cluster.read().guests.values()
     for records, record in managed_records(cluster.membership.state_dir):
@@ -369,7 +371,9 @@ def _require_unique(host: Host, others: Iterable[Host]) -> None:
 
 
 def _publish(client: EtcdClient, snapshot: store.Snapshot, identity: Identity, host: Host) -> bool:
-    """Write the host's entry, in place of those that it replaces. Return False if the snapshot is out of date."""
+    """Write `host` to etcd, and remove the host that it replaces, if any. An empty etcd also gets `identity`. Return
+    False, without a change, if etcd's hosts or identity have changed since `snapshot`.
+    """
     key, values = store.host_key(host.id), snapshot.values
     old = store.decode(Host, key, values)
     changes = [etcd.put(key, store.updated(values[key], old, host) if old else codec.dumps(host))]
@@ -439,11 +443,11 @@ def withdraw(cluster: ClusterStore) -> bool:
 
 
 def leave(membership: Membership, run_dir: Path, *, was_member: bool) -> None:
-    """Take this host's records out of the cluster, and delete its membership. Its daemons must have been stopped.
-    Raises a CheckpointdError.
+    """Convert this host's ownership records to those of a pair, and delete its membership of the cluster. Its daemons
+    must have been stopped. Raises a CheckpointdError.
 
-    The rules of a pair then apply, which allow for a standby that has taken over. Unless it `was_member` until now, the
-    host is a clone or was removed, so it keeps no guest.
+    `was_member` is False for a clone or a removed host. Its guests then boot here only after an override, because the
+    cluster may run them elsewhere.
     """
     for records, record in managed_records(membership.state_dir):
         change = Ownership.left_cluster if was_member and not record.awaits_etcd else Ownership.orphaned

@@ -193,7 +193,9 @@ class Lifecycle(Procedure):
     # ------------------------------------------------------------ configure
 
     def configure(self, guest: str, edit: Edit, *, restart: bool = False) -> None:
-        """Change a guest's definition once its owner and a standby have accepted it. Needs `restart` if it runs."""
+        """Apply `edit` to a guest's definition, after its owner and a standby have accepted the result. A running guest
+        is restarted for the change, which is refused without `restart`.
+        """
         survey, uuid = self._begin_shutdown(guest)
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
         try:
@@ -223,7 +225,7 @@ class Lifecycle(Procedure):
         self._change(survey, Change(new.info, owner.id))
 
     def _change(self, survey: Survey, new: Change) -> None:
-        """Request a definition that the owner has accepted, and wait for the restart of a guest that runs."""
+        """Have a standby accept a guest's `new` definition, and store it in etcd. Await a running guest's restart."""
         uuid = new.info.uuid
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
         standby = self._prepare_standby(survey, replace(spec, info=new.info))
@@ -297,8 +299,8 @@ class Lifecycle(Procedure):
             raise ClusterError("\n  ".join([f"{heading}:", *failures]))
 
     def _is_blocked(self, survey: Survey, uuid: str) -> bool:
-        """Return whether to stop waiting for a guest's shutdown or boot, because a problem has lasted. Unlike in
-        is_stuck(), a problem of a guest that still runs, such as a missing standby, does not count.
+        """Return whether to stop waiting for a guest's shutdown or boot, because a problem has prevented it for
+        PATIENCE. A problem that does not prevent it, such as a running guest's missing standby, does not count.
         """
         owner = survey.state.guests[uuid].record.owner
         host, report = survey.reports.get(owner), survey.report(owner, uuid)
@@ -328,7 +330,7 @@ def _is_up(survey: Survey, host: HostId) -> bool:
 
 
 def _takes_over(survey: Survey, uuid: str) -> Host | None:
-    """Return the standby of a stopped guest if it has the final disks, and the owner is down."""
+    """Return a stopped guest's standby if it can take over: its copy is verified and current, and the owner is down."""
     record = survey.state.guests[uuid].record
     if record.standby is None or _is_up(survey, record.owner) or not _is_up(survey, record.standby):
         return None

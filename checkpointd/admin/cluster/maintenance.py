@@ -132,10 +132,9 @@ class Maintenance(Operations):
         self._output.line(f"{host.name} {'runs no guest' if survey.guests_on(host.id) else 'is empty'}.")
 
     def drain_for_poweroff(self, run_dir: Path) -> None:
-        """Announce this host's poweroff, and wait up to MOVE_LIMIT while its guests can move. Then have the agent shut
-        down the others, which boot again with either of their hosts. Raises ClusterError after GUEST_SHUTDOWN_LIMIT.
-
-        A drain leaves each guest with a single current copy for a while. So none begins if no host stays up.
+        """Announce this host's poweroff, and wait up to MOVE_LIMIT for its guests to move. Then have the agent shut
+        down the remaining guests, and raise ClusterError if that exceeds GUEST_SHUTDOWN_LIMIT. They boot again when
+        their owner or standby is up. If all hosts power off, no guest is moved, because a move leaves it with one copy.
         """
         survey = self._client.survey()
         if (host := survey.state.hosts.get(self._client.host)) is None:
@@ -274,7 +273,7 @@ def _owned(survey: Survey, host: Host) -> set[str]:
 
 
 def _owns_single_copy(survey: Survey, host: Host) -> bool:
-    """Return whether a host owns a guest whose record names no second host with its final disks."""
+    """Return whether a host owns any guest other than a stopped one whose standby has a second copy of the disks."""
     records = (survey.state.guests[uuid].record for uuid in survey.guests_on(host.id))
     return any(each.owner == host.id and not (each.is_stopped and each.standby) for each in records)
 
@@ -305,11 +304,10 @@ def _can_leave(survey: Survey, host: Host) -> bool:
 
 
 def _is_idle(report: HostReport, ending: Container[HostId]) -> bool:
-    """Return whether the agent of a host that powers off has nothing left to complete. `ending` has the hosts that
-    power off too, whose guests' last writes are still to be received.
+    """Return whether the host of `report` can power off now: no guest is still shutting down there, or may move there,
+    and it receives no last writes from the hosts `ending`, which power off too.
 
-    With quorum, a replica or a handed-over domain counts, because its guest may still move here. A domain that an
-    operator has paused does not, because it cannot shut down.
+    A domain that an operator has paused is ignored, because it cannot shut down.
     """
     for guest in report.guests.values():
         if guest.stored is None:
@@ -337,7 +335,7 @@ def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool
 
 
 def _progress(pending: Sequence[GuestSummary]) -> str:
-    """Describe the guest whose copy is to complete next, and count the others."""
+    """Return a drain's progress line: the activity of the `pending` guest that is nearest to done, and their number."""
     first = min(pending, key=lambda it: (not it.is_progressing, it.learner is not None, it.remaining_bytes or 0))
     return f"{first.name}: {first.activity}" + f" ({len(pending)} guests left)" * (len(pending) > 1)
 

@@ -45,9 +45,9 @@ _LIVENESS_POLL: Final = 0.5  # s
 
 
 def ensure_record(membership: Membership, run_dir: Path, name: str) -> None:
-    """Recreate a lost ownership record of the guest `name` from its spec, with a copy of unknown state, if this host
-    owns the guest or has replaced its owner. In a pair the start gate does this, but the agent attempts no boot. Raises
-    OwnershipError on any other host without a record, and StateError and HypervisorError.
+    """If this host has lost its ownership record of the cluster's guest `name`, create a new one from its copy of etcd,
+    with the volumes marked as unverified, so that an override can proceed. Raises OwnershipError if the record is
+    missing and this host is neither the guest's owner nor its replacement, and StateError and HypervisorError.
     """
     state = read_copy(membership) or ClusterState()
     for uuid, guest in state.guests.items():
@@ -221,7 +221,9 @@ def _require_no_other_copy(record: Ownership, state: ClusterState, reports: Mapp
 
 
 def _publish(cluster: ClusterStore, uuid: str, current: TermRecord, forced: TermRecord) -> bool:
-    """Write the override to etcd. Return False if another host has become the owner meanwhile."""
+    """Replace a guest's record `current` in etcd with an override's record `forced`, whose term is raised if necessary.
+    Return False if another host has become the owner meanwhile.
+    """
     while True:
         # If possible, in the stored term: adopting a later one would cancel a promotion that is in progress.
         new = forced if forced.term > current.term else replace(forced, term=current.term + OVERRIDE_TERM_STEP)

@@ -47,8 +47,8 @@ class OwnBundle:
         return False
 
     def set_up_member(self, in_place_of: str | None) -> tuple[bool, str]:
-        """Configure and start the etcd member. Return whether it is new, and sentences for the operator. Raises
-        ClusterError with the script's message.
+        """Run the bundle's script that sets up and starts an etcd member, replacing the lost member `in_place_of` if
+        given. Return whether the member is new, and the script's output. Raises ClusterError if the script fails.
         """
         options = ("--in-place-of", in_place_of) if in_place_of else ()
         command = ["sh", str((self.directory / SCRIPT).absolute()), *options]

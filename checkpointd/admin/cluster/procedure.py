@@ -112,8 +112,8 @@ class Procedure:
     # ------------------------------------------------------------ protection
 
     def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, trial: bool = False) -> Host:
-        """Return the first candidate that accepts the guest as its standby, and has created its volumes. Only `wanted`
-        is asked, if given. In a `trial`, the hosts remove the volumes again. Raises RefusedError or ClusterError.
+        """Ask the candidates, or only `wanted`, to be a guest's standby and create its volumes. Return the first host
+        that accepts. In a `trial`, the hosts remove the volumes again. Raises RefusedError or ClusterError.
         """
         sparse = self._client.rpc.call(owner, requests.SparseDisks(spec.info)) if spec.info.disks else {}
         source = self._client.rpc.call(owner, requests.ReadPairState(spec.info.uuid)).lineage if trial else None
@@ -162,7 +162,7 @@ class Procedure:
     # ------------------------------------------------------------ changing etcd
 
     def _begin(self) -> Survey:
-        """Return the current state. Raises ClusterError unless the agents can act on a change."""
+        """Return a new survey of the cluster. Raises ClusterError if etcd has no quorum, or the cluster is frozen."""
         survey = self._latest = self._client.survey()
         if not survey.summary.etcd.quorum:
             raise ClusterError(f"{survey.summary.etcd.error} {UNCHANGED}")
@@ -179,8 +179,9 @@ class Procedure:
     def _update(
         self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None, record: TermRecord | None = None
     ) -> None:
-        """Replace the guest's spec in etcd with `new`, if it is still as in `survey`, apart from the progress of a
-        move. With `record`, the guest must also still have that record. Raises ClusterError after a conflict.
+        """Replace a guest's spec in etcd with `new`. Raises ClusterError if it has changed since `survey`, apart from a
+        move's progress, or if the guest's record differs from a given `record`. That error mentions the volumes created
+        on `prepared`.
         """
         old = survey.state.guests[uuid].spec
 
@@ -244,7 +245,9 @@ class Procedure:
         return min(max(POLL, POLL_SHARE * (time.monotonic() - self._started)), LONG_POLL) * self._client.factor
 
     def _surveys(self, incomplete: str) -> Iterator[Survey]:
-        """Yield the current state at every poll. Raises at the timeout, or if etcd is lost or frozen meanwhile."""
+        """Yield a new survey of the cluster at every poll. Raises an error with the text `incomplete` at the command's
+        timeout, or once etcd has been unavailable or frozen for PATIENCE.
+        """
         while True:
             if survey := self.poll(incomplete):
                 yield survey
@@ -287,7 +290,9 @@ class Procedure:
         return self._has_lasted(uuid, has_problem and not guest.is_progressing)
 
     def _stays_unprotected(self, survey: Survey, uuid: str) -> bool:
-        """Return whether the guest is stuck, or has had no spare quorum for PATIENCE."""
+        """Return whether to stop waiting for a guest's protection: is_stuck() is true, or for PATIENCE the only
+        obstacle has been that etcd would lose its quorum with the guest's owner or standby.
+        """
         no_spare_quorum = self._has_lasted(f"spare quorum {uuid}", survey.guest(uuid).needs_only_spare_quorum)
         return self.is_stuck(survey, uuid) or no_spare_quorum
 

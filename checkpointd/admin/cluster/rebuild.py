@@ -62,9 +62,10 @@ class Plan:
 def plan(
     found: ClusterState, evidence: Evidence, *, restored: bool, admitted: Mapping[HostId, Host] | None = None
 ) -> Plan:
-    """Decide the new content of etcd, whose present content is `found`. Unless etcd was `restored`, that content is
-    trusted, and only frozen guests and overrides are decided. `admitted` limits the hosts of the new cluster; if it is
-    None, they are taken from the hosts' copies of etcd.
+    """Return what `cluster rebuild` is to write to etcd, given its present content `found` and the hosts' `evidence`.
+
+    If etcd was `restored` from a backup, all guests are decided again, and the hosts are the `admitted` ones, or if
+    that is None, those in the hosts' copies of etcd. Otherwise only frozen and overridden guests are decided.
     """
     hosts = _hosts(found, evidence, admitted) if restored else found.hosts
     reports = {host: report for host, report in evidence.reports.items() if host in hosts}
@@ -83,8 +84,8 @@ def plan(
 
 
 def _hosts(found: ClusterState, evidence: Evidence, admitted: Mapping[HostId, Host] | None) -> dict[HostId, Host]:
-    """Return the hosts of the rebuilt cluster: the `admitted` ones, or else those in this host's copy of etcd, in their
-    copies, and so on. A host whose removal any copy records is skipped, so it can add neither itself nor another.
+    """Return the hosts of the rebuilt cluster: the `admitted` ones, or if that is None, all that can be found by
+    following the hosts' copies of etcd, starting with this host's. A host that any copy lists as removed is skipped.
     """
     copies = evidence.copies
     removed = {host for state in (found, *copies.values()) for host in state.removed}
@@ -158,7 +159,7 @@ class _Decision:
         return GuestPlan(spec, self._after_intents(latest))
 
     def _parties(self, record: TermRecord) -> set[HostId]:
-        """Return the hosts that may have adopted a successor of `record` as its owner."""
+        """Return the hosts that may have become the guest's owner in the term after `record`."""
         parties = {record.owner}
         if record.standby and record.standby not in self._found.removed:  # a removed host could not change the record
             parties.add(record.standby)
@@ -183,15 +184,15 @@ class _Decision:
         return set()
 
     def _unforced(self) -> TermRecord | None:
-        """Return the latest record that etcd is known to have had. Writing it favours neither host of a conflict."""
+        """Return the guest's latest record that etcd is known to have had, ignoring unpublished overrides."""
         known = [copy.record for copy in self._copies.values()]
         if self._in_etcd and not self._restored:
             known.append(self._in_etcd.record)
         return max(known, key=lambda record: record.term, default=None)
 
     def _after_intents(self, latest: TermRecord) -> TermRecord:
-        """Return `latest`, or a later record if its owner or standby has stored an intent. The former etcd may have
-        applied that compare-and-swap, so its term must not be given to a different record.
+        """Return the record that follows `latest` if its owner or standby has stored the intent to begin the next term;
+        otherwise `latest`. etcd may have applied that change before its restore, so the term must not be reused.
         """
         if self._has_intent(latest.owner, latest):
             return self._assigned_to(latest.owner)
@@ -287,11 +288,9 @@ def _admitted(snapshot: store.Snapshot) -> dict[HostId, Host] | None:
 
 
 def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None = None) -> Plan | None:
-    """Rebuild the content of etcd from the hosts, and return the Plan that was written; None if nothing needed it.
+    """Rebuild the content of etcd from the hosts, and return the Plan that was written; None if no rebuild was needed.
     `timeout` is in s for each reply of an agent. Raises ClusterError. The cluster is unfrozen by the last transaction,
     so an interrupted run can be repeated.
-
-    Raises ClusterError. The cluster is unfrozen by the last transaction, so an interrupted run can be repeated.
     """
     membership = cluster.membership
     try:

@@ -40,9 +40,10 @@ def save(
     stay: bool,
     progress: Callable[[int, int], None],
 ) -> SaveResult:
-    """Pass an attached domain's image to `write`, as a migration stream: pre-copy, then one pause. With `stay`, the
-    guest stays suspended in the saved state until the domain is closed. Raises like SnapshotWriter.begin(). After an
-    error the guest resumes, at the latest when the domain is closed.
+    """Pass a domain's image to `write` as a migration stream, with pre-copy and one pause. `progress` is called with
+    the pages copied and the total. With `stay`, the guest stays suspended until the domain is closed. Raises
+    HypervisorError, ProtectionLostError and the errors of `write`; the guest then resumes, at the latest when the
+    domain is closed.
     """
     nbytes = 0
 

@@ -112,9 +112,10 @@ class SnapshotWriter:
         self._progress(ram_pages, ram_pages)
 
     def take(self, *, stay: bool = False) -> CaptureResult:
-        """Suspend the guest once its dirty pages fit the arena, and write them. `stay` leaves the guest suspended.
+        """Take a checkpoint: pre-copy until the dirty pages fit the arena, suspend the guest, and write them to the
+        stream. The guest resumes unless `stay` is set. Call seal() or end() next.
 
-        Follow this with seal() or end(). Also raises CaptureFailedError.
+        Raises CaptureFailedError, HypervisorError, ProtectionLostError and the errors of `write`.
         """
         while True:
             outcome = self._memory.take(0, stay=stay)
@@ -135,7 +136,7 @@ class SnapshotWriter:
         return outcome
 
     def seal(self) -> None:
-        """Complete the epoch of the last take()."""
+        """End the epoch in the stream with the CPU and device state of the last take(). Another epoch may follow."""
         arena = self._memory.arenas[0]
         self._stream.end_epoch(arena.context, arena.devices)
         self._memory.dirty.complete_epoch(0)
@@ -174,7 +175,7 @@ class SnapshotWriter:
         return PrecopyBudget(self._arena_pages, self._max_precopy_pages)
 
     def _precopy(self) -> None:
-        """Pre-copy until few pages are left. All iterations of an epoch share one budget, also after an overflow."""
+        """Write dirty pages while the guest runs, until few are left. Raises if the epoch exceeds its page limit."""
         budget = self._budget
         while True:
             outcome = self._memory.precopy(0)
