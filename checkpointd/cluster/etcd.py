@@ -131,7 +131,7 @@ def _base64(data: str | bytes) -> str:
 
 
 def _keys(key: str) -> Clause:
-    """Select `key`, or all keys below it if it ends with a slash."""
+    """Return the fields of an etcd request that select `key`, or all keys below it if it ends with a slash."""
     if key.endswith("/"):
         return {"key": _base64(key), "range_end": _base64(key[:-1] + chr(ord("/") + 1))}
     return {"key": _base64(key)}
@@ -149,12 +149,12 @@ def exists(key: str) -> Clause:
 
 
 def unmodified(key: str, revision: int) -> Clause:
-    """The condition that no selected key was created or changed after `revision`."""
+    """The condition that `key`, or any key below it if it ends with a slash, was not written after `revision`."""
     return {**_keys(key), "target": "MOD", "result": "LESS", "mod_revision": revision + 1}
 
 
 def get(key: str, **options: int) -> Clause:
-    """The operation that reads `key` linearizably, or all keys below a final slash. `options`: etcd's RangeRequest."""
+    """The operation that reads `key`, or all keys below it if it ends with a slash. `options`: of RangeRequest."""
     return {"request_range": {**_keys(key), **options}}
 
 
@@ -457,8 +457,8 @@ class EtcdClient(Closing):
             raise EtcdError(_problem({member.url: failure})) from failure
 
     def _attempts(self, failures: Mapping[str, EndpointError]) -> Iterator[tuple[int, Endpoint]]:
-        """Yield the members to try in one round, with their indexes. If one was merely too slow, and none has reported
-        a lost quorum, yield it once more with a longer timeout. The caller adds to `failures` meanwhile.
+        """Yield each etcd member with its index, in the order to try. The caller adds each error to `failures`, by URL.
+        If none is a lost quorum, one member that was too slow is yielded again with a longer timeout.
         """
         members = list(enumerate(self._members))
         first = self._first

@@ -16,9 +16,9 @@ from checkpointd.ha.term import HostId
 def evidence_of_life(
     host: HostId, state: ClusterState, reports: Mapping[HostId, HostReport], replying: Collection[HostId] = ()
 ) -> str | None:
-    """Return how `host` is known to have been alive within the last seconds, as a clause. None: it is not.
-
-    `state.heartbeats` must be current, or empty. `replying`: the hosts whose agents have replied to any request.
+    """Return a clause such as "its agent accepts requests" that shows `host` to have been alive within the last
+    seconds; None if nothing does. `state.heartbeats` must be current, or empty. `replying` has further hosts whose
+    agents have replied to a request, without a report.
     """
     if host in reports or host in replying:
         return "its agent accepts requests"
@@ -32,7 +32,7 @@ def evidence_of_life(
 
 
 def _replication_peer(guest: GuestReport) -> HostId | None:
-    """Return the host whose heartbeats arrive for this guest."""
+    """Return the host from which the reporting host receives replication heartbeats for `guest`, if any."""
     if guest.stored is None:
         return None
     record, engine, replica = guest.stored.record, guest.engine, guest.replica

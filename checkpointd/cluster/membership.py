@@ -97,7 +97,7 @@ class Membership:
             atomic.put(run_dir, _LOADED, self._version())
 
     def is_loaded(self, run_dir: Path) -> bool:
-        """Return whether the file is unchanged since mark_loaded()."""
+        """Return whether the agent has read the present version of the membership file."""
         with suppress(OSError):
             return (run_dir / _LOADED).read_bytes() == self._version()
         return False
@@ -106,7 +106,7 @@ class Membership:
         return b"%d" % self.path.stat().st_mtime_ns
 
     def clone_problem(self) -> Problem | None:
-        """Return why this machine may not act as the member; None: it is the one that has joined."""
+        """Return a problem if this machine is not the one that has joined the cluster, but a clone; otherwise None."""
         difference = self.fingerprint.difference(Fingerprint.read(self.state_dir)) if self.fingerprint else None
         if self.is_duplicate:
             difference = "another machine was already running with its key"
@@ -121,7 +121,7 @@ class Membership:
         )
 
     def removed_hosts(self) -> set[HostId]:
-        """Return the IDs that record_removal() has stored. After an error the set is empty: etcd lists them too."""
+        """Return the IDs of the removed hosts that this host has stored. After a read error the set is empty."""
         with suppress(OSError):
             return set(os.listdir(self.directory / _REMOVED))
         return set()

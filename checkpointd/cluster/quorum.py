@@ -26,7 +26,7 @@ class HostMembers(NamedTuple):
 
     @classmethod
     def of(cls, name: str, report: HostReport | None) -> HostMembers:
-        """Return the evidence in a host's report. A host without a report has none."""
+        """Return the etcd members and IP addresses that the host `name` lists in `report`, if there is one."""
         return cls(name, report.etcd_members, report.addresses) if report else cls(name, {})
 
 
@@ -54,8 +54,8 @@ def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | 
 
 
 def obstacle_after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
-    """Return why `survivor` could not write to etcd without the local members and the addresses of `lost`, and the
-    remedy; None: it could. Both must list the same members.
+    """Return why the host `survivor` could not write to etcd after the loss of the host `lost`, with its etcd members
+    and any routes through it, and the remedy; None if it could. Both hosts must list the same members.
     """
     return _after_loss(lost, survivor) or _after_loss_of_routes(lost, survivor)
 
@@ -90,7 +90,7 @@ def _after_loss_of_routes(lost: HostMembers, survivor: HostMembers) -> tuple[str
 
 
 def _after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
-    """Return why `survivor` could not write to etcd without `lost`, and the remedy; None: it could."""
+    """Return why `survivor` could not write to etcd without the members on the host `lost`, and the remedy, or None."""
     members, reports = lost.members, (lost.members, survivor.members)
     majority = len(members) // 2 + 1
 

@@ -115,7 +115,7 @@ class VolumeReport:
 
 
 class CopyState(StrEnum):
-    """The condition of a stopped guest's volumes on one host: the first member that applies to any of them."""
+    """The condition of a stopped guest's volumes on one host. The members are ordered, and the worst counts."""
 
     MODIFIED = "modified"  # replaced or written to outside checkpointd
     UNAVAILABLE = "unavailable"  # incomplete, missing, unreadable or without evidence
@@ -135,7 +135,7 @@ class CopyReport:
 
 @dataclass(frozen=True, slots=True)
 class StoredRecord:
-    """What a host reports of its ownership record. The members are those of Ownership."""
+    """The part of a host's ownership record that it reports: its own ID, its adopted term record, and its intent."""
 
     host: HostId
     record: TermRecord
@@ -219,11 +219,13 @@ class GuestReport:
         return is_owner and self.domain is DomainState.RUNNING and not self.awaits_unblocking
 
     def copy_in(self, record: TermRecord) -> CopyReport | None:
-        """Return `copy` if it was verified in the term of `record`."""
+        """Return the verified state of the stopped guest's volumes here; None unless this host has adopted `record`."""
         return self.copy if self.stored and self.stored.record == record else None
 
     def has_final_disks(self, record: TermRecord) -> bool:
-        """Return whether this host, which `record` names, has verified the disks from which the stopped guest boots."""
+        """Return whether this host, the owner or standby in `record`, has a verified, current copy of the stopped
+        guest's disks.
+        """
         copy = self.copy_in(record)
         if copy and record.standby is None:
             return copy.state in (CopyState.INTACT, CopyState.AHEAD)

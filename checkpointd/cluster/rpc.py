@@ -223,7 +223,7 @@ class _Connection:
         )
 
     def send(self) -> None:
-        """Send the request or the probe, unless the handshake is incomplete."""
+        """Send the connection's pending message, if any, without blocking. During the handshake, it stays pending."""
         if self.unsent is not None:
             with suppress(zmq.Again):
                 self.socket.send_multipart(self.unsent, zmq.NOBLOCK)
@@ -301,7 +301,9 @@ class RpcClient(Closing):
     def _exchange(
         self, request: Request[Any], pending: dict[_Connection, Host], results: dict[HostId, Any], deadline: float
     ) -> bool:
-        """Wait for a socket event, and move finished calls to `results`. Return False at the deadline or on close()."""
+        """Send the `pending` connections' messages, wait for an event on any of them, and move each finished call to
+        `results`. Return False if the monotonic time `deadline` has passed without an event, or the client was closed.
+        """
         poller = zmq.Poller()
         poller.register(self._interrupt.fd, zmq.POLLIN)
         for connection in pending:
@@ -326,8 +328,8 @@ class RpcClient(Closing):
         return bool(ready) and not self._closed
 
     def _on_probe_reply(self, connection: _Connection, pending: dict[_Connection, Host]) -> None:
-        """Choose the link whose probe was answered for the request, and release the host's other connections. A reply
-        to the probe of an earlier call is ignored.
+        """Handle a host's reply to the probe that tests one of its links: queue the request on this `connection`, and
+        remove the host's other connections from `pending`. A late reply to an earlier call's probe is ignored.
         """
         connection.probes -= 1
         if connection.probes or connection.request is None:
@@ -390,7 +392,7 @@ def _result(host: Host, request: Request[Reply], message: bytes) -> Reply | Chec
 
 
 def fetch_reports(client: RpcClient, hosts: Iterable[Host], timeout: float | None = None) -> dict[HostId, HostReport]:
-    """Return the reports of those hosts that send a valid one in time. `timeout`: see RpcClient.call()."""
+    """Request these hosts' reports, and return the valid ones that arrive within `timeout` s or a default time."""
     reports = {}
     for host, result in client.call_all(hosts, requests.Report(), timeout).items():
         with suppress(codec.CodecError):  # also raised if the result is an error

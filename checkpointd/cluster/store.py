@@ -148,7 +148,7 @@ def updated(raw: bytes, old: object, new: object) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All keys below ROOT at one revision."""
+    """All of checkpointd's keys in etcd with their undecoded values, at one revision."""
 
     cluster_id: str
     revision: int
@@ -169,11 +169,11 @@ class Snapshot:
 def read_snapshot(
     client: EtcdClient, cluster_id: str | None, previous: Snapshot | None = None, *, as_write: bool = False
 ) -> Snapshot:
-    """Read all keys linearizably. Only changes since `previous` are transferred, if possible. Raises EtcdError.
+    """Read all of checkpointd's keys linearizably, from the etcd with `cluster_id`; None accepts any. Only changes
+    since `previous` are transferred, if possible. Raises EtcdError.
 
-    `as_write`: fail unless etcd accepts writes. A put in the branch that is never taken makes the transaction a write:
-    etcd checks its quota, alarms and permissions, and a majority logs it. Yet it adds no revision, so it can be
-    repeated forever without compaction.
+    With `as_write`, the read fails unless etcd also accepts writes. The transaction then has a put that is never
+    executed, so etcd checks its quota, alarms and permissions, and a majority logs it, but it adds no revision.
     """
     unused = [etcd.put(LAST_WRITE, b"")] if as_write else []
     if previous and previous.cluster_id == cluster_id:
@@ -215,7 +215,8 @@ def read_copy(membership: Membership) -> ClusterState | None:
 
 
 class ClusterStore(Closing):
-    """Reads and writes the cluster's values in etcd for this host. Thread-safe. `patience`, `timeout`: see EtcdClient.
+    """Reads and writes the cluster's values in etcd for this host. Thread-safe. `timeout` is in s per attempt, and
+    `patience` is the seconds for which a request is retried while etcd is slow or has no leader.
 
     Methods that use etcd raise EtcdError. A write that has raised it may still be applied later.
     """
@@ -223,7 +224,7 @@ class ClusterStore(Closing):
     def __init__(
         self, membership: Membership, *, patience: float = 0.0, timeout: float = etcd.TIMEOUT, saves_copy: bool = True
     ) -> None:
-        """With `saves_copy`, read() also updates the copy on disk, and repeats removals of hosts that etcd has lost."""
+        """With `saves_copy`, read() saves etcd's content on disk, and repeats host removals that etcd has lost."""
         self.membership = membership
         self._saves_copy = saves_copy
         self.client = EtcdClient(membership.endpoints, membership.directory, patience=patience, timeout=timeout)
@@ -244,10 +245,11 @@ class ClusterStore(Closing):
         return self._state or read_copy(self.membership)
 
     def read(self, *, as_write: bool = False) -> ClusterState:
-        """Read the state linearizably, and update the copy on disk. While nothing changes, the same object is returned.
+        """Read the cluster's state from etcd linearizably, and update the copy on disk. While nothing changes, the same
+        object is returned. With `as_write`, fail unless etcd also accepts writes.
 
-        If etcd was restored or rebuilt, its content is ignored: the result is cached() with `frozen` set. After
-        `cluster rebuild`, the new cluster ID is pinned. `as_write`: see read_snapshot().
+        If etcd was restored from a backup, return the last known state with `frozen` set, until `cluster rebuild` has
+        run. This host then stores etcd's new cluster ID.
         """
         with self._reading:
             pinned = self.membership.cluster_id
@@ -369,7 +371,7 @@ class ClusterStore(Closing):
         return write(self.client, self.membership.cluster_id, conditions, changes, otherwise)
 
     def _replace(self, key: str, old: T, new: T, conditions: Sequence[Clause] = (), also: Sequence[Clause] = ()) -> T:
-        """Set `key` to `new` and apply `also`, if it equals `old` and `conditions` hold. Return its value in etcd."""
+        """If `key` equals `old` and `conditions` hold, set it to `new` and apply `also`. Return its value in etcd."""
         raw = self._as_stored(key, old)
         while True:
             change = etcd.put(key, updated(raw, old, new))

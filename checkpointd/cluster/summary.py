@@ -212,11 +212,11 @@ def summarize(
     etcd: EtcdSummary,
     statuses: Mapping[HostId, Sequence[GuestStatus]] | None = None,
 ) -> ClusterSummary:
-    """Summarize the cluster. Guests that were unprotected with `checkpointd unprotect` are omitted.
+    """Summarize the cluster, without the guests that `checkpointd unprotect` has taken out of it.
 
-    `state` may be out of date, apart from its heartbeats. `reports`: of the hosts whose agents respond, including this
-    one. `statuses`: the guests of each such host's daemons. They are more recent than the reports, and add the lag and
-    the progress of a sync. None: they were not queried.
+    `state` may be out of date, apart from its heartbeats. `reports` has the report of each host whose agent responds,
+    including this one. `statuses`, if queried, has the status of each guest from those hosts' daemons. It is more
+    recent than the reports, and adds the lag and the progress of a sync.
     """
     alive = {id_: how for id_ in state.hosts if (how := evidence_of_life(id_, state, reports, statuses or ()))}
     views = [
@@ -270,8 +270,8 @@ def _has_heartbeats(state: ClusterState, etcd: EtcdSummary) -> bool:
 
 
 def _host_problem(name: str, report: HostReport | None, alive: str | None) -> Problem | None:
-    """Return why a host that is up sends no report, or could not take part in a failover. `alive` is the result of
-    evidence_of_life().
+    """Return why the host `name` could not take part in a failover, or that it is alive without sending a report;
+    otherwise None. `alive` is a clause with the evidence that it is alive, or None if there is none.
     """
     if report:
         problem = report.problem or report.secondary_problem
@@ -466,7 +466,7 @@ class _GuestView:
         return Problem("guest-stopped", message, f"To boot it, run `checkpointd {command}`.")
 
     def _faults_of_copies(self) -> Iterator[Problem]:
-        """Yield why a stopped guest has fewer than two copies, or has not moved."""
+        """Yield the problems of a stopped guest's owner and standby, such as an unreachable host or a bad copy."""
         for name, report in ((self._owner_name, self._owner), (self._standby_name, self._standby)):
             if name and report is None:
                 yield Problem("agent-unreachable", f"{name} is unreachable.")
@@ -476,7 +476,7 @@ class _GuestView:
                 yield report.problem
 
     def _starting_on_standby(self) -> Verdict | None:
-        """Return the verdict for a stopped guest that is to boot, if only its standby can do that."""
+        """Return the state and problem to show for a stopped guest that only its standby can boot; otherwise None."""
         owner, standby, name = self._reports.get(self.record.owner), self._standby, self._standby_name
         if not (standby and name and self.record.standby in self._copies) or self._spec.shutdown is Shutdown.STOP:
             return None
@@ -515,7 +515,7 @@ class _GuestView:
         return replica if replica and replica.term == self.record.term else None
 
     def _blocked(self, *roles: GuestStatus | EngineReport | ReplicaReport | None) -> Problem | None:
-        """Return why one of `roles` reports the guest as blocked in the record's term."""
+        """Return why any of the daemons' statuses `roles` shows the guest as blocked in its current term, or None."""
         verdicts = (role.verdict for role in roles if role and role.term == self.record.term)
         return next((problem for state, problem in verdicts if state is GuestState.BLOCKED), None)
 
@@ -621,7 +621,7 @@ class _GuestView:
         return GuestState.SYNCING, Problem("full-sync", message.rstrip())
 
     def _replicating(self, owner: GuestReport) -> Verdict:
-        """Return the verdict for a guest whose engine and replica agree in the record's term."""
+        """Return the state and problem to show for a guest whose primary and secondary are both replicating."""
         primary, replica = self._roles
         if not (primary and replica) or (self._has_statuses and not (self._primary and self._secondary)):
             return _UNRESPONSIVE
@@ -645,7 +645,7 @@ class _GuestView:
         return GuestState.PROTECTED, owner.problem  # such as a failed switchover
 
     def _failing_over(self, message: str) -> Verdict:
-        """Return the verdict for a guest whose standby has lost the owner; `blocked` if the replica is defective."""
+        """Return the state and problem to show in a failover: normally `message`; `blocked` for a bad replica."""
         status = self._secondary
         vm = status.secondary_vm if status and status.copy_to_promote != "disks" else None
         if status and (defect := status.suspect or (vm and vm.lost)):
@@ -654,14 +654,16 @@ class _GuestView:
         return self._taking_over("failing-over", message)
 
     def _taking_over(self, code: ProblemCode, message: str) -> Verdict:
-        """Return the verdict for a guest that serves no client until its standby has claimed it."""
+        """Return the state and problem to show for a guest that serves no client until its standby has claimed it."""
         replica = self._replica
         if replica and replica.state in _TAKING_OVER and (blocked := self._blocked(self._secondary or replica)):
             return GuestState.BLOCKED, replace(blocked, message=f"{self._standby_name}: {blocked.message}")
         return self._pending(code, message, self.record.standby)
 
     def _pending(self, code: ProblemCode, message: str, host: HostId | None) -> Verdict:
-        """Return the verdict for a guest that serves no client until a compare-and-swap of `host` has succeeded."""
+        """Return the state and problem to show for a guest that serves no client until `host` has changed its record in
+        etcd. The problem is `code` and `message`, unless that host is unreachable or cannot make the change.
+        """
         if obstacle := self._obstacle(message, host):
             return GuestState.BLOCKED, obstacle
         if host and host not in self._reports:

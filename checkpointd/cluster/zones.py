@@ -81,7 +81,9 @@ def _obstacle(
 
 
 def _zones_of(id_: str, member: MemberReport, state: ClusterState, reports: Mapping[HostId, HostReport]) -> set[str]:
-    """Return the zones that a member may be in: several if the evidence conflicts, and none if there is none."""
+    """Return the zones in which the etcd member `id_` may be: that of the host that runs it, and any that an operator
+    has given for it. The set is empty if its zone is unknown.
+    """
     zones = {host.etcd_zones.get(member.name, "") for host in state.hosts.values()}
     for host, report in reports.items():
         if host in state.hosts and id_ in report.etcd_members and report.etcd_members[id_].local:

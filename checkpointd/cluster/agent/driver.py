@@ -230,8 +230,8 @@ class Agent(Closing):
         return summarize(snapshot.state, {**snapshot.reports, **own}, EtcdSummary(quorum=snapshot.quorum))
 
     def _current(self) -> _Snapshot:
-        """Return the last snapshot. If it has expired because the agent's thread or the observer hangs, return one
-        without reports, heartbeats or quorum.
+        """Return the agent's state as published after its last step. If that has expired, because the main thread or
+        the observation of this host hangs, return only the content of etcd, without reports, heartbeats or quorum.
         """
         snapshot = self._snapshot
         return snapshot if self._clock() < snapshot.expires_ns else _Snapshot(replace(snapshot.state, heartbeats=()))
@@ -272,7 +272,7 @@ class Agent(Closing):
         self._post(fail)
 
     def _log_once(self, subject: str, error: str | None) -> None:
-        """Log `error` unless it equals the last one for `subject`; None resets that. A subject has one thread."""
+        """Log `error` unless it equals the last one for `subject`, which None clears. Use one thread per subject."""
         if error and error != self._errors.get(subject):
             log.error("%s", error)
         self._errors[subject] = error or ""
@@ -348,8 +348,8 @@ class Agent(Closing):
             self._stopping = True
 
     def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
-        """Return those of `actions` that may start now. One for which needs_new_read() is true is held back until the
-        reconciler has returned it again after a new read of etcd.
+        """Return those of `actions` that may start now. An action that must not rest on old data (needs_new_read()) is
+        omitted until etcd has been read again, and the reconciler still returns it.
         """
         waiting: list[tuple[a.Action, int]] = []  # with the tick of each decision; an action need not be hashable
         ready = []
@@ -366,7 +366,9 @@ class Agent(Closing):
         return ready
 
     def _publish(self) -> None:
-        """Replace the snapshot. Then wake the hosts that a change concerns, and add the events to the history."""
+        """Publish the agent's current state for its other threads. If this host's report has changed, wake the affected
+        hosts. Then write the pending events to the history.
+        """
         observed = self._observed if self._clock() < self._observed_expires_ns else None
         old, new = self._snapshot.own, self._own_report(observed) if observed else None
         before = self._agent_poll()
@@ -383,7 +385,9 @@ class Agent(Closing):
         self._changes.clear()
 
     def _own_report(self, observed: HostReport) -> _EncodedReport:
-        """Add the agent's own evidence to this host's report. Return the published object if nothing has changed."""
+        """Return this host's report for the other hosts: `observed`, plus the agent's own findings, such as the
+        reconciler's problems and etcd's health. If it equals the last report, that object is returned.
+        """
         guests = dict(observed.guests)
         for uuid, guest in observed.guests.items():
             problem = guest.problem
@@ -431,7 +435,9 @@ class Agent(Closing):
                 self._notify(self._concerned(uuid))
 
     def _concerned(self, uuid: str) -> set[HostId | None]:
-        """Return the hosts that have a role in a guest's record, or still have an earlier one."""
+        """Return the hosts to wake after a change of a guest: its owner, standby and learner, and any host that still
+        reports a role, a replica or a paused domain for it.
+        """
         guest = self._cache.state.guests.get(uuid)
         hosts = {guest.record.owner, guest.record.standby, guest.spec.learner} if guest else set()
         for host, report in self._reports.items():
@@ -449,7 +455,7 @@ class Agent(Closing):
     # ------------------------------------------------------------ etcd
 
     def _read(self) -> float:
-        """Read etcd, test that it accepts writes, and renew the heartbeat, in its poller's thread."""
+        """Read etcd, test that it accepts writes, and renew the heartbeat. Return the seconds to the next read."""
         if self._has_left():
             log.info("This host has left the cluster. The agent exits.")
             self.stop()
@@ -478,7 +484,7 @@ class Agent(Closing):
         return POLL_INTERVAL
 
     def _probe_members(self) -> float:
-        """Probe etcd's members, in their poller's thread."""
+        """Probe the health and connections of etcd's members. Return the seconds until the next probe."""
         self._post(self._on_members, *self._probe.run(self._store.membership, zones=self._cache.state.has_zones))
         return member_probe.INTERVAL
 
@@ -521,7 +527,7 @@ class Agent(Closing):
             self._log_once("listen", None)
 
     def _check_certificates(self) -> float:
-        """Read the certificates' expiry dates, in their poller's thread. An etcd member that is down keeps its date."""
+        """Read the expiry dates of the certificates for etcd. Return the seconds until the next check."""
         try:
             found = certificate_expiry.read_expiries(self._store.membership, etcd.TIMEOUT * self._factor)
         except ClusterError as error:
@@ -534,10 +540,10 @@ class Agent(Closing):
         self._expiries = {**self._expiries, **found}
 
     def _trust(self, state: ClusterState | None) -> None:
-        """Have this host's daemons accept only the hosts of the cluster. `state`: from etcd; None: the read has failed.
+        """Have this host's daemons accept connections only from the hosts in `state`, which was just read from etcd.
 
-        This host may have missed a removal, so it serves no peer before its first read. Without a current state it also
-        follows its peers. Their reports are not stored, because one may be from the removed host.
+        If the read has failed (None), the last known state is used. Then, and in a frozen cluster, hosts that any peer
+        reports as removed are excluded too. That is not stored, because a removed host may have sent the report.
         """
         known = state or self._cache.state
         reports = self._reports.values() if state is None or state.frozen else ()
@@ -627,7 +633,7 @@ class Agent(Closing):
             peers[id_].start()
 
     def _peer_interval(self, replied: bool) -> float:
-        """Return the seconds until a peer's next poll, in its thread."""
+        """Return the seconds until the next poll of a peer, given whether it has `replied` to the last one."""
         is_waiting = self._running or self._unobserved or self._reconciler.deadline() is not None
         return peer_interval(len(self._peers), idle=replied and not is_waiting)
 
@@ -651,7 +657,7 @@ class Agent(Closing):
     # ------------------------------------------------------------ this host
 
     def _observe(self) -> float:
-        """Observe this host, in its poller's thread."""
+        """Collect this host's report, and pass it to the agent's main thread. Return the seconds until the next run."""
         began, poll = self._tick(), self._agent_poll()
         if poll.obstacle is problems.AGENT_HUNG and self._snapshot.own:  # the agent's thread cannot wake them
             self._notify(self._peers)
@@ -666,7 +672,9 @@ class Agent(Closing):
         return POLL_INTERVAL
 
     def _check_files(self) -> float:
-        """Compare the guests' definitions with their files and with the allow-lists, in their poller's thread."""
+        """Find the guests whose configuration file was edited, or whose settings this host does not allow, and pass
+        them to the agent's main thread. Return the seconds until the next check.
+        """
         guests = [each for each in self._cache.state.guests.values() if each.spec.desired is not Desired.UNMANAGED]
         hypervisor, denied = self._local.hypervisor, {}
         for guest in guests:
@@ -683,7 +691,7 @@ class Agent(Closing):
         return FILES_INTERVAL
 
     def _check_config(self, options: AgentOptions) -> float:
-        """Validate the configuration file, apply its allow-lists and store a copy of it, in its poller's thread."""
+        """Check and back up the configuration file, and apply its allow-lists. Return the seconds to the next run."""
         specs = (each.spec for each in self._cache.state.guests.values() if each.spec.desired is not Desired.UNMANAGED)
         problem = None
         try:

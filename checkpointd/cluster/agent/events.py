@@ -131,7 +131,7 @@ def _guest_name(state: ClusterState, uuid: str) -> str:
 
 
 class EventLog:
-    """Logs the agent's events, and passes those of the history to `record`. Not thread-safe."""
+    """Logs the agent's events, and passes those for `checkpointd history` to the callback `record`. Not thread-safe."""
 
     def __init__(self, record: Callable[[StateChange], None]) -> None:
         self._record = record
@@ -172,7 +172,9 @@ class EventLog:
         self._problems[uuid] = problem
 
     def learner(self, state: ClusterState, uuid: str, report: LearnerReport | None) -> None:
-        """Record the start of a copy to a learner, and its result. A retry that fails again is not recorded."""
+        """Add a history event when a guest's disk copy to a learner starts, completes, fails or is cancelled. A retry
+        that fails again adds none.
+        """
         last, guest = self._learners.get(uuid), state.guests.get(uuid)
         if report is None:
             if last and last.state is not LearnerState.FAILED and not (guest and guest.spec.learner == last.host):
@@ -195,7 +197,9 @@ class EventLog:
         self._learners[uuid] = report
 
     def protection(self, state: ClusterState, uuid: str, engine: EngineReport | None, now_ns: int) -> None:
-        """Record a loss of protection during which replication continues, and its end."""
+        """Add a history event when a guest that still replicates has been unprotected for UNPROTECTED_MIN, and another
+        when it is protected again.
+        """
         if engine is None or engine.state is not EngineState.PROTECTED:
             self._unprotected.pop(uuid, None)
         elif engine.guest_state is GuestState.PROTECTED:
@@ -214,7 +218,7 @@ class EventLog:
         self._record(StateChange("agent", name, uuid, before, after, reason, code=code))
 
     def crashes(self, state: ClusterState, uuid: str, recent: int) -> None:
-        """Record a crash if the count of `recent` ones has increased."""
+        """Log a guest's crash and add it to the history, if its number of `recent` crashes has grown."""
         if recent > self._crashes.get(uuid, 0):
             name = _guest_name(state, uuid)
             reason = "The guest has crashed." if recent == 1 else f"The guest has crashed again ({recent} times)."
@@ -223,7 +227,7 @@ class EventLog:
         self._crashes[uuid] = recent
 
     def split_brain(self, state: ClusterState, uuid: str, problem: Problem | None) -> None:
-        """Record that this host's copy of a guest has diverged."""
+        """Add a history event when a guest's split brain begins. `problem` describes it, and is None without one."""
         if problem is None:
             self._diverged.discard(uuid)
         elif uuid not in self._diverged:

@@ -60,8 +60,8 @@ class Heartbeat:
         self._previous: bytes | None = None  # the value at the end of the last check()
 
     def check(self) -> Conflict | None:
-        """Return a Conflict if the last read shows a heartbeat with another boot ID, and challenge its holder. The
-        agent may act on that read only if the result is None.
+        """Return a Conflict if, in the last read of etcd, this host's heartbeat has another boot ID, as from a clone.
+        Also mark that heartbeat, to test whether its writer still runs. The agent may act on the read only after None.
         """
         value = self._store.heartbeat()
         if value is None and self._lease is None:  # two clones may start together
@@ -77,8 +77,8 @@ class Heartbeat:
         return Conflict.POSSIBLE
 
     def renew_if_due(self) -> bytes | None:
-        """Create or renew the heartbeat if that is due, which also answers a challenge. Return its value in etcd. Call
-        this only if check() has found no conflict.
+        """Create or renew this host's heartbeat in etcd if that is due, which also removes a clone's CHALLENGE mark.
+        Return the heartbeat's value in etcd, if any. Call this only if check() has found no conflict.
         """
         value, own = self._store.heartbeat(), self._boot.encode()
         if (now := self._clock()) < self._due_ns:
@@ -94,8 +94,8 @@ class Heartbeat:
         return value
 
     def keep_alive(self) -> None:
-        """Renew the lease from another thread if renew_if_due() is overdue. The thread that calls that method also uses
-        the state directory, and so may hang.
+        """Renew the heartbeat's lease in etcd if renew_if_due() is overdue. Call this from a separate thread, because
+        the caller of renew_if_due() also uses the state directory, and so may hang.
         """
         if self._lease and self._clock() >= self._due_ns + OVERDUE_NS:
             with suppress(EtcdError):

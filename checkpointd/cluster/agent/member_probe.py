@@ -116,7 +116,9 @@ class MemberProbe(Closing):
         return found
 
     def _peers(self, healthy: Mapping[str, Sequence[str]], id_: str) -> tuple[str, ...]:
-        """Return the IDs of the members that are connected to the member `id_`. Raises EndpointError."""
+        """Return the IDs of the etcd members that are connected to the member `id_`. `healthy` has the URLs of each
+        working member by its ID. Raises EndpointError.
+        """
         active, is_leader = self._endpoints[healthy[id_][0]].connections()
         # etcd can list a peer as inactive after it has reconnected. A read proves the connection to the leader.
         return tuple(sorted(active | (healthy.keys() - {id_}) if is_leader else active))

@@ -69,7 +69,9 @@ class AgentMetrics(Metrics):
         return {"role": "agent", **labels}
 
     def follow_cluster(self, summary: Callable[[], ClusterSummary], members: Callable[[], Mapping[str, bool]]) -> None:
-        """Call `summary` at each scrape, and `members` for whether each member of etcd, by URL, is healthy."""
+        """Start to export the cluster's metrics. Each scrape calls `summary` for the state of the cluster, and
+        `members` for whether each etcd member, by URL, is healthy.
+        """
         self._summary, self._members = summary, members
         for cause in Cause:
             for result in ("won", "lost", "failed"):
@@ -80,7 +82,7 @@ class AgentMetrics(Metrics):
         self._up = daemons
 
     def etcd_request(self) -> AbstractContextManager[Any]:
-        """Return a context that measures one request."""
+        """Return a context manager that records the duration of its block as that of a request to etcd."""
         return self._requests.time()
 
     def compare_and_swap(self, cause: Cause, result: Literal["won", "lost", "failed"]) -> None:

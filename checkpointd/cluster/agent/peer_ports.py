@@ -35,8 +35,8 @@ def has_listener(urls: Iterable[str]) -> bool:
 
 
 def _sockets(urls: Iterable[str], wanted_state: str) -> Iterator[tuple[str, int]]:
-    """Yield the remote address and the retransmission timeouts of each socket with the local port of one of `urls`.
-    Source: proc_net_tcp.rst in Linux's documentation.
+    """Yield the remote address and the number of retransmission timeouts of each TCP socket in `wanted_state` whose
+    local port is that of one of `urls`. Source: proc_net_tcp.rst in Linux's documentation.
     """
     ports = {urlsplit(url).port for url in urls}
     for family, table in ((socket.AF_INET, "tcp"), (socket.AF_INET6, "tcp6")):

@@ -49,7 +49,7 @@ class StatusWarnings:
         self._due = clock()
 
     def codes(self) -> Sequence[str]:
-        """Return the last result without blocking, and start the next run if that is due."""
+        """Return the cached warning codes of `checkpointd status`, and start a background refresh if one is due."""
         if (now := self._clock()) >= self._due:
             self._due = now + PERIOD
             self.job.start(self._refresh)

@@ -112,9 +112,9 @@ def prepare(
     readiness: ReadinessCheck,
     host: str,
 ) -> Problem | None:
-    """Provide a guest's volumes, and run the readiness check with them. Return its refusal, after which nothing has
-    changed, or None. Takes about a second, and longer if it creates volumes. `sparse`: see requests.SparseDisks.
-    `host`: this host's name. Raises CheckpointdError.
+    """Create a guest's missing volumes here, and check that this host can be its standby. Return why it cannot, in
+    which case nothing has changed, or None. Takes a second or more. `sparse` has the allocated bytes of each disk that
+    is thin on the owner, and `host` is this host's name. Raises CheckpointdError.
     """
     with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
         if problem := readiness.problem(info):

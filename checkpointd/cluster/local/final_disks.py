@@ -93,8 +93,9 @@ def _of_replica(host_dir: Path, uuid: str, disk: str, path: Path) -> VolumeEvide
 
 
 def claim(records: OwnershipStore, uuid: str, term: int, disks: Collection[str]) -> None:
-    """Verify the volumes of these disks, give a replica the change logs that the start gate needs, and store the intent
-    to begin `term`. Can be repeated after a crash. Raises VolumeError, OwnershipError and StateError.
+    """Prepare this host to own a stopped guest in `term`: verify its volumes of `disks`, make them acceptable to the
+    start gate, and store the intent to begin that term. Can be repeated after a crash. Raises VolumeError,
+    OwnershipError and StateError.
     """
     from checkpointd.secondary.disk.recovery import recover  # imported late, because an idle agent does not need it
 
@@ -145,7 +146,7 @@ class CopyMonitor:
     def __init__(
         self, records: OwnershipStore, timeout: float, arrived: Callable[[], object], now: Callable[[], float]
     ) -> None:
-        """`timeout`, `arrived`: as for Probes. `now` returns the time in s."""
+        """reports() waits `timeout` s for a verification; `arrived` is called if one ends later. `now` returns s."""
         self._records, self._now = records, now
         self._probes: Probes[_Verification, CopyReport] = Probes(timeout, arrived)
         self._last: dict[str, _Verification] = {}

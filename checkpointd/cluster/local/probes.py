@@ -33,7 +33,7 @@ class Probes(Generic[Key, Result]):
         self._generation = 0
 
     def invalidate(self) -> None:
-        """Discard the results of the queries that have begun, because what they query has changed."""
+        """Discard the results of all queries that have already started. Call this after changing what they read."""
         self._generation += 1
 
     def run(self, queries: Mapping[Key, Callable[[], Result | None]]) -> dict[Key, Result | None]:

@@ -112,7 +112,9 @@ def purge(hypervisor: Hypervisor, records: OwnershipStore, uuid: str, source: So
 
 
 def _probe_replica(hypervisor: Hypervisor, records: OwnershipStore, record: Ownership) -> list[VolumeProbe]:
-    """Return the volumes that purge() would remove. A replacement at the same path is not the replica."""
+    """Return this host's volumes that hold a guest's replica or are discarded. A volume that has since replaced one of
+    them at the same path is omitted.
+    """
     listed = [each for each in record.volumes if each.content in (*REPLICAS, VolumeContent.DISCARDED)]
     paths = {each.disk or each.path: Path(each.path) for each in listed}
     found = OverwriteCheck(records, hypervisor, record.uuid).probe(record, paths, None)

@@ -16,7 +16,7 @@ from checkpointd.util.errors import HypervisorError, UsageError, VolumeError
 
 
 def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, edit: Edit) -> Definition:
-    """As the guest's owner, return its new definition. Raises a CheckpointdError if this host could not boot it."""
+    """Return the guest's definition with `edit` applied. Raises a CheckpointdError if this owner could not boot it."""
     definition = hypervisor.redefine(lifecycle.to_boot(spec), edit)
     if not definition.differences:
         return definition
@@ -48,7 +48,8 @@ def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, e
 def check_added_disks(
     hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo, host: str
 ) -> AddedDisks:
-    """As the guest's owner, compare the volumes that `new` adds with their lineage. `host`: this host's name. Raises
+    """Check, on a guest's owner, that no disk that `new` adds to `old` is a removed disk returning with stale data.
+    Return the refusals, and the IDs of the disks that return intact. `host` is this host's name. Raises
     CheckpointdError.
     """
     record, result = records.load(old.uuid), AddedDisks({}, [])

@@ -16,9 +16,9 @@ from checkpointd.util.proc import boot_id
 
 
 def claim(records: OwnershipStore, uuid: str, term: int, required_epoch: int = 0) -> None:
-    """Verify the volumes of the up-to-date standby of `term`, make them bootable, and store its claim. Can be repeated
-    after a crash. `required_epoch` is the owner's position: a copy that is behind it is refused, and loses its
-    up-to-date flag. Raises VolumeError, OwnershipError, StateError and OSError.
+    """As the standby of `term`, whose disks have every confirmed write: verify the volumes, make them bootable, and
+    store the claim. Can be repeated after a crash. Volumes older than `required_epoch`, the owner's position, are
+    refused and marked as outdated. Raises VolumeError, OwnershipError, StateError and OSError.
     """
     before = records.load(uuid)
     claimed = before.claimed_without_memory(term, None, boot_id())

@@ -376,7 +376,9 @@ class LocalHost:
         )
 
     def _suspect_storage(self, guests: Mapping[str, GuestReport]) -> list[str]:
-        """Return the guests whose engine has ended, and whose volumes fail or have not responded yet."""
+        """Test the volumes of the guests that have no engine here and may need another host's copy. Return the UUIDs of
+        those whose volumes fail, or have not responded yet.
+        """
         test = partial(volumes.have_failed, self.records, self._run_dir)
         tested = [uuid for uuid, report in guests.items() if _needs_volume_test(report)]
         lost = {uuid for uuid in tested if guests[uuid].has_lost_guest}
@@ -400,8 +402,8 @@ class LocalHost:
         return record
 
     def _describe(self, wanted: Mapping[_DescriptionKey, DomainInfo]) -> dict[_DescriptionKey, DomainInfo]:
-        """Return the full descriptions of these domains, as far as they are known yet. On Xen each takes a process, so
-        it is read in the background, and again only when its key changes.
+        """Return the full DomainInfo of each domain in `wanted` for which it is already known, and look up the others
+        in the background. On Xen each lookup starts a process, so a result is reused until its key in `wanted` changes.
         """
 
         def find(info: DomainInfo) -> DomainInfo | None:
@@ -415,13 +417,15 @@ class LocalHost:
         return self._descriptions
 
     def _description(self, domain: DomainInfo) -> DomainInfo:
-        """Return the description of a domain for its spec. Raises HypervisorError."""
+        """Return a domain's full DomainInfo, as a guest's spec stores it. Raises HypervisorError."""
         return self.hypervisor.with_requirements(self.hypervisor.find(domid=domain.domid, uuid=domain.uuid))
 
     # ------------------------------------------------------------ actual and desired settings
 
     def _start(self, service: Service, settings: Mapping[str, str], overrides: Mapping[str, str]) -> None:
-        """Start a daemon, and store its `settings` for _drift(). Raises DaemonError and OSError."""
+        """Start a daemon with the options `settings` and `overrides`. The settings are also stored, to detect later
+        that they are outdated. Raises DaemonError and OSError.
+        """
         file = self._options_file(service)
         # Not with put(): retries on a full file system would use up the space that is reserved for takeovers.
         (paths.private(file.parent) / file.name).write_bytes(json.dumps(settings).encode())
@@ -498,7 +502,9 @@ class LocalHost:
         return problem
 
     def _correct_secondary(self, entry: DaemonEntry, *, may_restart: bool) -> Problem | None:
-        """Stop a secondary that has outdated settings. It exits only when no guest depends on its replicas."""
+        """Handle a running secondary whose settings differ from the cluster's. With `may_restart`, stop it once that
+        would prevent no failover, so that a new one starts. Return a problem if a restart cannot correct it.
+        """
         found = self._secondary_drift(entry)
         if not found.names:
             return None
@@ -842,8 +848,9 @@ class LocalHost:
     def prepare_standby(
         self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int] = {}, other_cpus: Sequence[CpuPolicy] = ()
     ) -> Problem | None:
-        """Check that this host can be the standby of a guest that runs on `owner`, and provide its volumes. Returns the
-        refusal, after which nothing has changed. `sparse`: the owner's sparse_disks(). `other_cpus`: of all peers.
+        """Check that this host can be the standby of a guest that runs on `owner`, and create its missing volumes.
+        Return why it cannot, in which case nothing has changed, or None. `sparse` has the allocated bytes of each disk
+        that is thin on the owner, and `other_cpus` the CPUs of the cluster's other hosts.
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
@@ -877,8 +884,9 @@ class LocalHost:
         source: Lineage | None,
         other_cpus: Sequence[CpuPolicy],
     ) -> list[CheckResult]:
-        """Test whether this host could be a guest's standby, by the rules of prepare_standby(), and return the result
-        of each. Leaves nothing changed. Raises CheckpointdError.
+        """Test whether this host could be the standby of a guest on `owner`, without a lasting change, and return each
+        check's result. `sparse` has the allocated bytes of the owner's thin disks. With `source`, the owner's lineage,
+        also check that a sync may overwrite the copy here. Raises CheckpointdError.
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
@@ -1044,7 +1052,9 @@ def _process_of(entry: DaemonEntry) -> HostIdentity:
 
 
 def _needs_volume_test(guest: GuestReport) -> bool:
-    """Return whether a guest has no engine here, and its standby or its new owner may have the only sound copy."""
+    """Return whether to test a guest's volumes here, to decide if another host should run it. The guest must have no
+    engine here, and be either a former owner's domain, or out of service on its owner while it has a standby.
+    """
     if guest.stored is None or guest.engine:
         return False
     if not guest.stored.is_owner:  # it may be relinquished
@@ -1055,8 +1065,8 @@ def _needs_volume_test(guest: GuestReport) -> bool:
 
 
 def _reports_position(domain: DomainState, engine: EngineReport | None) -> bool:
-    """Return whether the guest's report includes its position, which is only needed if another host may boot it. While
-    an engine advances the position, including it would change the report all the time.
+    """Return whether to include the position in a guest's report: only if another host may have to boot the guest,
+    because its domain, its engine or its storage is gone. Otherwise the report would change with every epoch.
     """
     return domain is DomainState.ABSENT or engine is None or engine.awaits_storage
 

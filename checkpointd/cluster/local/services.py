@@ -149,7 +149,9 @@ class SystemdServices:
     queues_starts = True
 
     def __init__(self, run: Path, children: Services) -> None:
-        """`run` is /run, which the units name whatever --run-dir is. `children` is used during a host shutdown."""
+        """`run` is the path of /run, which the systemd units use regardless of --run-dir. `children` starts the
+        services while the host shuts down.
+        """
         self._directory = run / "checkpointd" / "services"
         self._units = run / "systemd" / "units"
         self._children = children

@@ -159,7 +159,9 @@ def _dirty_regions(host_dir: Path, record: Ownership, volume: VolumeRecord, repo
 
 
 def _of_run(log: ChangeLog, uuid: str, volume: VolumeRecord) -> Changes | None:
-    """Return the changes of a volume whose guest has a domain here; None if the domain does not use the volume."""
+    """Return the regions that a running guest has written on `volume`, from its change log and era map; None if the
+    guest's domain does not use the volume.
+    """
     record = log.load()
     if record is None or record.closed or (era_file := log.era_file(record)) is None:
         return None

@@ -42,11 +42,10 @@ def sparse_disks(hypervisor: Hypervisor, info: DomainInfo) -> dict[str, int]:
 def provided(
     hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, sparse: Mapping[str, int], host: str
 ) -> Iterator[None]:
-    """Make sure that each disk of a guest has a volume to which the secondary may write. If this or the `with` block
-    raises, the volumes and the record are as before. Raises VolumeError, OwnershipError and StateError.
+    """Create the missing volumes for a guest's replica here, and enter them in its ownership record. Both are undone if
+    this or the `with` block raises. Raises VolumeError, as for a path with foreign data, OwnershipError and StateError.
 
-    The secondary checks the generations of the guest's own volumes. `sparse`: the owner's sparse_disks(). `host`: this
-    host's name.
+    `sparse` has the allocated bytes of each disk that is to be thin, and `host` is this host's name for messages.
     """
     if occupied := _occupied(hypervisor, records, info):
         findings = []
@@ -157,11 +156,12 @@ def _remedy(
     *,
     is_replicating: bool = False,
 ) -> str:
-    """Return the sentence with the commands after which a sync may use the paths of these volumes. Raises VolumeError
-    if one is in use, and StateError. `is_replicating`: a session uses this host's copy, so `discard` is refused.
+    """Return a sentence with the commands by which an operator gives up the data on the `occupied` volumes, so that a
+    sync can use their paths. `is_replicating`: a session uses this host's copy, so the guest must be stopped first.
+    Raises VolumeError if a volume is in use, and StateError.
 
-    `discard` suits every kind of volume, and destroys nothing before the sync, but it covers all that this host has of
-    the guest. So if the host has more, the volumes are removed instead, where the agent can create them again.
+    The command is normally `discard`. That covers this host's entire copy of the guest, so if the copy has other
+    volumes too, commands that remove only the occupied ones are preferred.
     """
     record, paths = records.load(info.uuid), [each.path for each in occupied]
     identities = {each.identity for each in occupied}
@@ -214,8 +214,8 @@ def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRec
 
 
 def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Path) -> None:
-    """Raise VolumeError if a disk that the guest has used is missing here, as after a forced failover that has preceded
-    its first sync. The start gate would take it for a new disk. Raises StateError.
+    """Raise VolumeError if a guest must not boot with the volume at `path` as `disk`, because the volume is missing or
+    has never received that disk's data, as after a forced failover before its first sync. Also raises StateError.
     """
     if not path.exists():  # the embedded backend would create an empty one
         raise VolumeError(

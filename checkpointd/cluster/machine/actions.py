@@ -70,7 +70,7 @@ class Freeze:
 
 @dataclass(frozen=True, slots=True)
 class StoreIntent:
-    """As the owner: store on this host's disk that it is about to send a compare-and-swap that begins `term`."""
+    """Store in the owner's ownership record that it is about to send etcd a compare-and-swap that begins `term`."""
 
     uuid: str
     term: int
@@ -218,8 +218,8 @@ class ResumeGuest:
 
 @dataclass(frozen=True, slots=True)
 class ClaimWithoutMemory:
-    """As the up-to-date standby of `term`: check that the guest can run here, verify its volumes, make them bootable,
-    and store the claim.
+    """Claim a guest in order to boot it, as the standby of `term` whose disks have every confirmed write: check that it
+    can run here, verify its volumes, make them bootable, and store the claim.
     """
 
     uuid: str

@@ -75,17 +75,16 @@ def returns_to(guest: Guest, host: HostId) -> bool:
 
 
 def withdraw_unprotect(guest: Guest, before: GuestSpec) -> GuestSpec:
-    """Return the spec from `before` an `unprotect`, to withdraw that request. Return the present spec if it is too
-    late, because the record already lets the owner take the guest out of the cluster.
+    """Return the spec that undoes an `unprotect`, which is `before`, the spec from before that command. If the owner
+    has already removed the standby in order to leave the cluster, it is too late, and the present spec is returned.
     """
     is_final = guest.record.standby is None and guest.record.cause is Cause.STANDBY
     return guest.spec if is_final or guest.spec.desired is not Desired.UNMANAGED else replace(before, move_to=None)
 
 
 def withdraw_start(guest: Guest, cause: Problem | None = None) -> GuestSpec:
-    """Return the spec with start() undone. A guest that has booted and has a standby keeps its present spec.
-
-    A boot may be in progress, so this requests a shutdown. `cause`: why the guest has not booted, if that is known.
+    """Return the spec that undoes a request to start the guest. It requests a shutdown, because a boot may be in
+    progress, and records `cause` as why the start has failed. A booted guest with a standby keeps its spec.
     """
     spec = guest.spec
     if (guest.record.standby and not guest.record.is_stopped) or not is_to_run(spec):
@@ -103,7 +102,7 @@ def withdraw_change(guest: Guest) -> GuestSpec:
 
 
 def without_requests(spec: GuestSpec) -> GuestSpec:
-    """Return the spec without the requests that are in progress."""
+    """Return `spec` with any pending start, shutdown, switchover and change of definition cleared."""
     return replace(start_handled(spec), move_to=None, shutdown=None, change=None)
 
 
@@ -122,7 +121,7 @@ def ended(spec: GuestSpec, reason: EndReason | None) -> GuestSpec:
 
 
 def shutdown_completed(spec: GuestSpec) -> GuestSpec:
-    """Return the spec of a guest that was to shut down, and that no host can resume."""
+    """Return `spec` marked as stopped, with its shutdown request cleared. Use it once no host can resume the guest."""
     return replace(ended(spec, spec.ended), shutdown=None)
 
 
@@ -151,7 +150,7 @@ def with_origin(spec: GuestSpec, owner: HostId, hosts: Mapping[HostId, Host]) ->
 
 
 def to_boot(spec: GuestSpec) -> DomainInfo:
-    """Return the definition of the next domain. `spec.info` stays the fallback until that domain runs."""
+    """Return the definition for the guest's next boot: that of a pending `configure`, or else the present one."""
     return spec.change.info if spec.change else spec.info
 
 

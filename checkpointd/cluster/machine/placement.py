@@ -67,7 +67,9 @@ class Placement:
                 self._promised[guest.spec.learner] += memory_bytes(guest.spec)
 
     def reserve(self, host: HostId, spec: GuestSpec) -> None:
-        """Count a chosen standby that has no replica yet against the host's free memory and PREPARING_MAX."""
+        """Account for a replica that `host` is about to receive: subtract the guest's memory from the host's free
+        memory, and count it among the standbys that the host is preparing.
+        """
         self._preparing[host] += 1
         self._promised[host] += memory_bytes(spec)
 
@@ -128,7 +130,7 @@ class Placement:
         return self._preparing[host] < PREPARING_MAX or bool(self.report(host, uuid).volumes)
 
     def report(self, host: HostId, uuid: str) -> GuestReport:
-        """Return a host's report of a guest; NO_REPORT also if the host is down."""
+        """Return a host's report of a guest; the empty NO_REPORT if the host is down or does not list the guest."""
         report = self._host_report(host)
         return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT
 
@@ -150,8 +152,8 @@ class Placement:
         return self.report(host, uuid).domain is not DomainState.ABSENT
 
     def _is_copying(self, uuid: str, owner: HostId) -> bool:
-        """Return whether the guest runs on `owner`, and its first sync is starting or in progress. Only then is its
-        standby reserved, so that a guest whose owner is down does not keep others waiting.
+        """Return whether a guest runs on `owner`, and its full sync is starting or in progress. Only such a guest
+        counts against its standby's capacity, so that a guest whose owner is down does not keep others waiting.
         """
         report = self.report(owner, uuid)
         starting = report.engine is None or report.engine.state in (EngineState.UNRESPONSIVE, EngineState.SYNCING)

@@ -65,7 +65,9 @@ def drain_blocked(refusal: Problem | None) -> Problem:
 
 
 def standby_drained(host: str, refusal: Problem | None) -> Problem:
-    """Return the problem of a guest whose drained standby cannot be replaced. `refusal`: as for drain_blocked()."""
+    """Return the problem of a guest whose drained standby `host` cannot be replaced. `refusal` is why the last
+    candidate has failed, or None if no host could be asked.
+    """
     return _drain_blocked(f"The standby {host} is drained, and stays until another host can replace it.", refusal)
 
 

@@ -108,7 +108,9 @@ class _Memory:
     deadline: int | None = None
 
     def host_failed(self, spec: GuestSpec, host: HostId, now: int, why: Problem, first: int = BACKOFF_FIRST) -> None:
-        """Count that `host` has refused the guest, or failed as its standby or learner. Fails a switchover to it."""
+        """Record that `host` has refused the guest, or failed as its standby or learner, and back off from that host,
+        initially for `first` ns. A requested switchover to it is marked as failed.
+        """
         self.choice.failed(host, now, why, first)
         if spec.move_to == host:
             self.move_failure = why
@@ -196,7 +198,7 @@ class Reconciler:
         return self._deadline
 
     def problem(self, uuid: str) -> Problem | None:
-        """Return why the last step could not run, protect or move the guest."""
+        """Return why the reconciler could not run, protect or move a guest in its last step; None if it could."""
         memory = self._memory.get(uuid)
         return memory.problem if memory else None
 
@@ -212,8 +214,8 @@ class Reconciler:
 
 
 def _is_due(memory: _Memory, action: a.Action, now: int) -> bool:
-    """Return whether an action may be issued now, which is not the case during the back-off before its retry. For a
-    retry, also set the guest's problem to the last failure, and its deadline to the end of the back-off.
+    """Return False if `action` has been tried before and its retry's back-off is still running; otherwise True. For a
+    retry, also store its last failure in `memory` as the guest's problem, and schedule a step at the back-off's end.
     """
     last, retry = memory.in_term.retries.get(type(action), (None, None))
     if retry is None or action != last:
@@ -227,8 +229,8 @@ def _is_due(memory: _Memory, action: a.Action, now: int) -> bool:
 
 
 def _accounts_for(stored: StoredRecord | None, record: TermRecord) -> bool:
-    """Return whether a host's stored state explains a later record that names it as the owner. If it does not, the host
-    has lost state, and its disks may be as old as that state.
+    """Return whether a host's ownership record `stored` explains why etcd's later `record` names it as the owner,
+    normally by an intent for that term. If not, the host has lost state, and its disks may be outdated too.
     """
     if record.cause in _BY_OPERATOR:
         return True  # an operator has chosen this host
@@ -339,7 +341,7 @@ class _GuestStep:
         return action
 
     def _reports_switchover(self) -> bool:
-        """Return whether the guest's problem is to be its last failed switchover. The failure is reported until it
+        """Return whether to report the guest's last failed switchover as its problem. That is done until the failure
         expires or another switchover is requested, unless the guest has a more urgent problem.
         """
         memory = self.memory
@@ -351,8 +353,8 @@ class _GuestStep:
     # ------------------------------------------------------------ the record
 
     def publish_override(self) -> a.Action | None:
-        """Return the compare-and-swap that writes any host's override to etcd, where the old record still lets another
-        host take over. Return None if another host already has, because only an operator can choose between the copies.
+        """Return the compare-and-swap that writes to etcd an override that some host has stored and etcd still lacks;
+        otherwise None. Also None if another host has taken over meanwhile: only an operator can choose a copy.
         """
         reports = {host: self._report_of(host) or NO_REPORT for host in self.view.peers} | {self.view.host: self.local}
         stored = (each.stored for each in reports.values() if each.stored and not each.restored)
@@ -369,7 +371,7 @@ class _GuestStep:
         return action if not (has_rival or self._obstacle) and _is_due(self.memory, action, self.now) else None
 
     def _follow_record(self) -> a.Action | None:
-        """Adopt a later record, or act in this host's role in the adopted one."""
+        """Return the guest's next action: adopt etcd's record if it is newer, or else act in this host's role."""
         stored, record, is_owner = self.local.stored, self.record, self.record.owner == self.view.host
         if stored is None and self.spec.desired is Desired.UNMANAGED:
             return a.CompleteShutdown(self.uuid) if is_owner and self.local.domain is DomainState.ENDED else None
@@ -453,8 +455,9 @@ class _GuestStep:
         return a.Claim(self.uuid, self.record.term)
 
     def _claim_without_memory(self) -> a.Action | None:
-        """As an up-to-date standby without a replica of the memory: claim the guest in order to boot it here, once the
-        owner is unreachable, or has lost the guest or its storage.
+        """Return a claim to boot the guest from this standby's disks, for want of a replica of its memory. The disks
+        must have every confirmed write, and the owner must be unreachable, or have lost the guest or its storage.
+        Otherwise None.
         """
         if not self.local.up_to_date or self.spec.desired is not Desired.RUNNING or self.is_shutting_down:
             return None
@@ -481,7 +484,7 @@ class _GuestStep:
         return None
 
     def _drop_replica(self) -> a.Action | None:
-        """Drop a replica, or a failed promotion, of an earlier term."""
+        """Return a DropReplica if the secondary here still has the guest's replica from an earlier term."""
         replica = self.local.replica
         return a.DropReplica(self.uuid, self.record.term) if replica and 0 < replica.term < self.record.term else None
 
@@ -595,7 +598,9 @@ class _GuestStep:
         return local.device_model_lost or (engine is not None and engine.fitness.device_model.failed)
 
     def _record_crash(self) -> a.Action | None:
-        """Record a crash that the hypervisor or the spec does not reflect yet, so that the guest is booted again."""
+        """Return the action, if any, that gets a crashed guest rebooted: mark a domain that has lost its device model
+        as crashed, or set the spec to running for a guest that has crashed just after its start.
+        """
         local, spec = self.local, self.spec
         # The guest may still serve through its PV drivers, so it is left running until it can boot.
         if local.device_model_lost and self.record.standby is None and not self.obstacle:
@@ -641,8 +646,8 @@ class _GuestStep:
     # ------------------------------------------------------------ the owner after its claim has won
 
     def _complete_promotion(self) -> a.Action | None:
-        """After this host's claim has won, wait for the guest to start from the replica. If it cannot start, relinquish
-        it to a former owner that has its memory or newer disks. Otherwise boot it from the disks here.
+        """Return the next action after this host's claim has won: promote the replica, and wait for the guest to start.
+        If it cannot start, relinquish it to a former owner that has its memory or newer disks, or else boot it here.
         """
         local, previous = self.local, self.record.previous
         state = local.replica.state if local.replica else None
@@ -723,8 +728,8 @@ class _GuestStep:
         return self._write_spec(lifecycle.shutdown_completed(self.spec))
 
     def _is_replicated_from_elsewhere(self) -> bool:
-        """Return whether the standby receives heartbeats in a term that has begun before this machine booted. If that
-        lasts, another machine with this host's identity runs the guest.
+        """Return whether the standby still receives heartbeats for the guest, although this host has rebooted since the
+        term began. If that lasts, another machine with this host's identity runs the guest.
         """
         report = self._report_of(self.record.standby) if self.record.standby and not self.local.permitted else None
         replica = report.replica if report else None
@@ -746,8 +751,8 @@ class _GuestStep:
         return not self._has_lasted("engine without domain", PROCESS_LIMIT)
 
     def _may_fail_over(self) -> bool:
-        """Return whether to wait for the standby, whose replica has the guest's memory and connections. After a crash
-        of this host, its disks are the better copy too: unlike the last writes here, they can be verified.
+        """Return whether this owner should wait for the standby's takeover, instead of recovering the guest here. It
+        waits, with timeouts, if the standby may have a replica, or has current disks after a crash of this host.
         """
         standby = self.record.standby
         if standby is None or standby not in self.view.cluster.hosts:
@@ -768,8 +773,8 @@ class _GuestStep:
         return not (self._has_lasted("standby is up to date", PROCESS_LIMIT) or has_declined)
 
     def _boot(self) -> a.Action | None:
-        """Begin a term with the cause `boot`, and then boot the guest from its disks. The compare-and-swap is needed
-        because a mere read of the record would race with the standby's claim.
+        """Return the next action towards booting the guest from its disks here. A new term with the cause `boot` comes
+        first, because only a compare-and-swap excludes a concurrent claim by the standby.
         """
         local, record = self.local, self.record
         may_boot = record.cause in (Cause.BOOT, Cause.FORCED) and local.permitted and local.end not in _FINAL_ENDS
@@ -920,13 +925,16 @@ class _GuestStep:
         return self._remove_standby()
 
     def _awaits_takeover(self, standby: HostId) -> bool:
-        """Return whether the fault may be this host's, so that the standby's compare-and-swap should win."""
+        """Return whether this owner should keep the standby and wait for its takeover, because this host is unfit or
+        cannot determine the state of the guest's domain.
+        """
         is_unknown = self.local.domain is DomainState.UNKNOWN and _has_replica(self._report_of(standby) or NO_REPORT)
         return (self.in_term.unfit or is_unknown) and self._may_fail_over()
 
     def _has_better_copy(self, standby: HostId) -> bool:
-        """Return whether this host's storage has failed, and the standby may have the only sound copy of a guest that
-        is to run. This has no timeout, unless the storage works again, and a standby without a replica does not claim.
+        """Return whether the standby may have the only sound copy of a guest that is to run, because this host's
+        storage has failed. That expires only if the storage recovers, and a standby without a replica then does not
+        claim in time.
         """
         if not self.local.awaits_storage or self.spec.desired is not Desired.RUNNING:
             return False
@@ -951,8 +959,8 @@ class _GuestStep:
 
     @cached_property
     def choice(self) -> StandbyChoice:
-        """The choice of the guest's standby in this step. Valid only while the record can change, and only on the owner
-        or on a stopped guest's standby.
+        """The StandbyChoice that selects the guest's standby in this step. Use it only while etcd's record can be
+        changed, and only on the owner or on a stopped guest's standby.
         """
         return StandbyChoice(
             view=self.view,
@@ -968,7 +976,7 @@ class _GuestStep:
         )
 
     def _place(self) -> a.Action | None:
-        """Choose or replace the standby of a guest that runs, and switch it over."""
+        """Return the next action, if any, to choose or replace a running guest's standby, or to switch over to it."""
         memory, target = self.memory, self.spec.move_to
         standby = self.view.cluster.hosts.get(self.record.standby or "")
         if memory.switching or self.obstacle or self.local.domain is not DomainState.RUNNING:
@@ -1025,7 +1033,9 @@ class _GuestStep:
         return self.local.is_protecting and (self._report_of(standby) or NO_REPORT).is_protecting
 
     def _has_obsolete_learner(self) -> bool:
-        """Return whether the copy to the learner has failed or is no longer wanted. Counts a failure of that host."""
+        """Return whether to stop copying the disks to the learner, because the copy has failed or is no longer wanted.
+        A failed copy is also recorded as a failure of that host.
+        """
         learner, spec = self.local.learner, self.spec
         if learner is None:
             return False
@@ -1062,8 +1072,8 @@ class _GuestStep:
         return not self._is_before(since + duration)
 
     def _has_lasted_with_quorum(self, condition: str, duration: int) -> bool:
-        """Like _has_lasted(), but the timer restarts while the record cannot change, as in an outage of etcd. Use it to
-        wait for another host, whose delay may be due to that outage.
+        """Return whether the named condition has held for `duration` ns while the guest's record in etcd could be
+        changed. An outage of etcd restarts the timer. Use it to wait for a host that such an outage may delay.
         """
         return not self.obstacle and self._has_lasted(condition, duration)
 

@@ -27,11 +27,11 @@ SLOW_HOLD_DOWN: Final = 60 * MINUTE, 24 * 60 * MINUTE
 
 
 def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | None) -> Problem | None:
-    """Return the fault of the standby that keeps the guest from being `protected`, or else STANDBY_SLOW, or None.
+    """Return a reason to replace a guest's standby: a fault that keeps the guest from being `protected`, or else
+    STANDBY_SLOW. `engine` is the owner's report, and `standby` is None if that host does not reply.
 
-    No fault is returned while the owner's storage is not known to work: the replica may then be the better copy, and
-    the guest's load may be the cause on both hosts. Nor is one returned while the owner takes no checkpoints, because
-    the full sync to a new standby could not end.
+    Return None if there is no reason, and also while the owner's storage is not known to work, because the replica may
+    be the better copy, or while the owner takes no checkpoints, because a new standby's full sync could not end.
     """
     if engine is None or not engine.fitness.storage.ok:
         return None
@@ -73,7 +73,9 @@ class Replacement:
         self._unfit_for = 0
 
     def observe(self, record: TermRecord, fault: Problem | None, now: int, *, protected: bool) -> int | None:
-        """Record the result of standby_fault(). Return the time at which to replace the standby; None if it is fit."""
+        """Record the present `fault` of the standby in `record`, and whether the guest is `protected`. Return the time
+        in ns at which to replace the standby if the fault lasts; None if there is no fault.
+        """
         if record == self._record:
             elapsed = now - self._observed
             self._unfit_for = min(max(self._unfit_for + (elapsed if self._fault else -elapsed // 2), 0), UNFIT_LIMIT)

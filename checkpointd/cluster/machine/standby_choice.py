@@ -125,14 +125,16 @@ class ChoiceMemory:
 
     @property
     def extra_delay(self) -> int:
-        """The additional delay before the next sync is abandoned for a faster host. It grows with the number of
-        abandoned syncs, up to the time that they have cost, so that a host that keeps failing cannot prevent the copy
-        to another.
+        """The extra ns to wait before abandoning another sync for a faster host. It grows with each abandoned sync, up
+        to the time that those have wasted, so that a fast host that keeps failing cannot block the sync to a slower
+        one.
         """
         return min(self.wasted, int(ABANDON_DELAY * ABANDON_GROWTH**self.abandoned_syncs))
 
     def failed(self, host: HostId, now: int, problem: Problem, first: int = BACKOFF_FIRST) -> None:
-        """Count a host's refusal, or its failure as the standby or the learner. `first`: the first back-off."""
+        """Record that `host` has refused the guest, or failed as its standby or learner, and start or lengthen its
+        back-off. `first` is the back-off in ns after a first failure.
+        """
         self.failures.setdefault(host, Backoff()).fail(now, problem, first)
         if host == self.chosen:
             self.chosen = None
@@ -196,8 +198,8 @@ class StandbyChoice:
         return None
 
     def release(self) -> a.Action | None:
-        """Return the update of the spec that clears a learner or a turn which this step has not needed, and lists the
-        drained hosts that the guest has left. Call this last in a step.
+        """Return an UpdateSpec that clears the guest's learner and its turn to move if they are no longer needed, and
+        lists the drained hosts that it has left; None if the spec is current. Call this last in each step.
         """
         spec, is_syncing = self.spec, self.record.standby is not None and not self._is_protected
         if spec.learner and not self._needs_learner:
@@ -255,7 +257,9 @@ class StandbyChoice:
         return None
 
     def _end_of_wait(self, host: Host, other_sync: int) -> int:
-        """Return until when a host is awaited. `other_sync`: the duration of the sync that its return would avoid."""
+        """Return the time in ns until which to wait for the absent `host` to return as the standby. `other_sync` is the
+        ns that a sync to another host would take instead, and limits the wait.
+        """
         memory = self.memory
         short, long = min(RETURN_LIMIT, other_sync // RETURN_SHARE), min(REBOOT_LIMIT, other_sync)
         end = memory.term_began + (long if host.id in memory.rebooting else short)
@@ -289,14 +293,14 @@ class StandbyChoice:
         return decision
 
     def _change_to(self, hosts: list[Host]) -> Decision:
-        """Remove the standby once one of these hosts has accepted. _choose() then takes that host."""
+        """Ask one of `hosts` to accept the guest. Once one has, remove the present standby in its favour."""
         return SetStandby(None) if self._has_accepted(hosts) else self._prepare(hosts)
 
     # ------------------------------------------------------------ a working standby that has to go
 
     def _remove(self, standby: Host) -> Decision:
-        """Remove a drained standby that cannot wait for a learner. Wait for the guest's turn only if a sync to another
-        host is likely to follow.
+        """Return the next step in removing a drained standby without first copying the disks to a learner. If a sync to
+        another host is likely to follow, a protected guest first waits for its turn to move.
         """
         syncs = (not self._is_much_sooner(standby, self._cost(host)) for host in self._usable())
         if self._is_protected and any(syncs) and ((action := self.request_turn()) or not self.has_turn):
@@ -335,7 +339,7 @@ class StandbyChoice:
         return decision
 
     def _lasting_fault(self) -> Problem | None:
-        """Return why the standby is to be replaced now, if another host accepts the guest."""
+        """Return the standby's fault if it has lasted long enough to replace the standby now; otherwise None."""
         engine = self._local.engine
         fault = standby_fault(self.uuid, engine, self.view.peers.get(self.record.standby or ""))
         protected = engine is not None and engine.guest_state is GuestState.PROTECTED
@@ -367,8 +371,8 @@ class StandbyChoice:
         return list(filter(self._is_apart, self.successors()))
 
     def copy_disks(self, hosts: list[Host]) -> a.Action | None:
-        """Return the next action that makes the best of `hosts` the learner, and starts the copy of the disks to it. A
-        present learner is kept, unless the best host would finish much sooner. See `caught_up` for the result.
+        """Return the next action that makes the best of `hosts` the learner, and starts copying the disks to it; None
+        if none is due. A present learner is kept, unless the best host would finish much sooner.
         """
         learner, chosen = self._hosts.get(self.spec.learner or ""), self.memory.chosen
         if learner and self._local.learner and (learner in hosts or self._is_briefly_absent(learner)):
@@ -411,7 +415,9 @@ class StandbyChoice:
     # ------------------------------------------------------------ one guest at a time
 
     def request_turn(self) -> a.Action | None:
-        """Return the next action towards the guest's turn for a planned move (move_queue.py). Sets `has_turn`."""
+        """Request the guest's turn to move, which only one guest of the cluster has at a time. Return the UpdateSpec
+        that makes the request; None while waiting or once the turn is granted, which sets `has_turn`.
+        """
         spec, queue, standby = self.spec, self.queue, self._hosts.get(self.record.standby or "")
         self._needs_turn = True
         has_deadline = self._owner.is_shutting_down or (standby is not None and standby.is_shutting_down)
@@ -450,15 +456,16 @@ class StandbyChoice:
         return self._failed_until(host), self.memory.replacement.replaced.get(host.id, 0)
 
     def _may_stay(self, drained: Host, others: list[Host]) -> bool:
-        """Return whether a drained host may be the standby for now, because its sync is much shorter than that to any
-        of `others`. A host that the guest has already left may be under maintenance, so only an owner that shuts down
-        uses it.
+        """Return whether a drained host may be the standby for now, because a sync to it is much shorter than to any of
+        `others`. If the guest has already left that host, this is allowed only while the owner shuts down.
         """
         is_needed = all(self._is_much_sooner(drained, self._cost(host)) for host in others)
         return is_needed and (self._owner.is_shutting_down or not self._has_left(drained))
 
     def _has_left(self, drained: Host) -> bool:
-        """Return whether a host's drain is complete for this guest. The spec keeps that across an agent's restart."""
+        """Return whether the guest has left a drained host: that is neither its owner nor its standby, and another host
+        has replaced it, or none can. The spec's `left_hosts` preserves this across a restart of the agent.
+        """
         if drained.id in (self.record.owner, self.record.standby):
             return False
         was_replaced = self.memory.last_peer not in (None, drained.id)
@@ -497,8 +504,8 @@ class StandbyChoice:
         return self.memory.prepared and any(host.id == self.memory.chosen for host in hosts)
 
     def _prepare(self, hosts: list[Host]) -> a.Action | None:
-        """Return the PrepareStandby for the first of `hosts`. If that host is busy and is not the preferred standby,
-        take a later one whose sync and zone are no worse. Return None if no host can be asked now.
+        """Return a PrepareStandby for the first of `hosts`; None if none can be asked now. A busy host, unless it is
+        the preferred standby, is skipped for a later one whose sync time and zone are no worse.
         """
         # An action that awaits a new read of etcd is repeated, although its reservation has changed the order.
         if pending := next((host for host in hosts if host.id == self.memory.chosen), None):
@@ -518,7 +525,7 @@ class StandbyChoice:
         return None
 
     def refusal(self) -> Problem | None:
-        """Return why a host that is up does not accept the guest."""
+        """Return one reason why a host that is up cannot be the guest's standby; None if none is known."""
         for host in self.placement.candidates(self.uuid):
             if backoff := self.memory.failures.get(host.id):
                 return backoff.problem

@@ -44,8 +44,8 @@ class StoppedGuest:
 
     @property
     def can_move(self) -> bool:
-        """Whether a guest that does not boot here can be moved to another host. False while a new `start` is pending,
-        because that requests another attempt here.
+        """Whether a guest that has failed to boot here can move instead: it is to run, its disks here are not known to
+        be bad, and another host can take them. False while a new `start` requests another attempt here.
         """
         own = self._copy_on(self._host.id)
         if not lifecycle.is_to_run(self._spec) or self._spec.is_start_pending:
@@ -69,8 +69,8 @@ class StoppedGuest:
         return (self._keep_second_copy(own) or self._choice.release()) if own else None
 
     def _boot(self) -> Decision:
-        """Return the next step towards the term in which the guest boots. With a standby, the volumes here are verified
-        first, because that term makes the standby's copy obsolete even if the start gate then refuses the boot.
+        """Return the next step towards a new term in which the stopped guest boots here. If it has a standby, the
+        volumes here are verified first, because that term makes the standby's copy obsolete even if the boot fails.
         """
         spec, boot = self._spec, self._record.next(self._host.id, None, Cause.BOOT)
         if self._record.standby is None:
@@ -118,7 +118,9 @@ class StoppedGuest:
         return self._has_waited("standby lost", REBOOT_LIMIT)
 
     def _awaits_reports(self) -> bool:
-        """Return whether a host that has volumes is still verifying them, so that no sync may be needed."""
+        """Return whether to delay choosing a learner, for up to REPLY_LIMIT, because another host is still verifying
+        its copy of the guest's disks. An intact copy would make a sync unnecessary.
+        """
         holders = (host for host in self._view.peers if self._choice.placement.report(host, self._uuid).has_volumes)
         is_pending = self._spec.learner is None and not all(map(self._copy_on, holders))
         return is_pending and not self._has_lasted("copies unverified", REPLY_LIMIT)
