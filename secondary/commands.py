@@ -153,8 +153,8 @@ class CommandHandler:
         self._drop(requests.CancelPromotion(guest), DROP_TIMEOUT)
 
     def drop_replica(self, guest: str, arbiter: ArbiterKind, term: int) -> None:
-        """Drop a replica of `guest` from before `term`. Raises OwnershipError unless this host has adopted that term,
-        or the guest has another arbiter: until then the replica may belong to a claim that has won.
+        """Drop a replica of `guest` from before `term`. Raises OwnershipError if this host's record names `arbiter` and
+        has not reached `term` yet, because the replica may then belong to a claim that has won.
         """
         record = self._records.load(guest)
         if not record.is_past(arbiter, term - 1):
@@ -170,8 +170,8 @@ class CommandHandler:
         self._retentions.free([guest], DROP_TIMEOUT)
 
     def quiesce(self, guest: str, timeout_ns: int) -> dict[str, Any]:
-        """Keep the volumes of `guest`, a UUID, at one epoch, and return the reply of VolumeQuiescer.quiesce(). Raises
-        StateError and UsageError.
+        """Keep the volumes of `guest`, a UUID, at one epoch for at most `timeout_ns`. Return the `token` for
+        unquiesce(), and the `epoch` and `time` of the data. Raises StateError and UsageError.
         """
         quiesced: Future[dict[str, Any]] = self._run(requests.Quiesce(guest, timeout_ns))
         try:
@@ -181,7 +181,7 @@ class CommandHandler:
             raise quiesce.timed_out() from None
 
     def renew_quiesce(self, guest: str, token: str) -> None:
-        """Renew the lease on the quiesce that `token` identifies. See VolumeQuiescer.renew()."""
+        """Keep the quiesce that `token` identifies from expiring for another LEASE_NS. Does nothing if it has ended."""
         self._run(requests.RenewQuiesce(guest, token))
 
     def unquiesce(self, guest: str, token: str) -> None:
@@ -189,7 +189,7 @@ class CommandHandler:
         self._run(requests.Unquiesce(guest, token))
 
     def start_drill(self, guest: str, client: HostIdentity, settings: DrillSettings) -> None:
-        """Start a drill of `guest`, a UUID, for the command's process `client`. See DrillDriver.start()."""
+        """Start a drill of `guest`, a UUID. It lasts at most as long as `client`, the `checkpointd drill` process."""
         self._run(requests.StartDrill(guest, client, settings))
 
     def _drop(self, request: GuestRequest, timeout: float) -> bool:
@@ -269,8 +269,8 @@ class CommandHandler:
         return driver
 
     def _reload(self, guest: str) -> GuestDriver | None:
-        """Pass the stored record to the guest's driver, and return that driver, if any. A driver is created if the
-        record shows a failover. Raises CheckpointdError.
+        """Read the guest's ownership record, pass it to the guest's driver, and return that driver, if any. A driver is
+        created if the record shows a failover. Raises CheckpointdError.
         """
         if quarantine := self._guests.quarantined.get(guest):
             raise DaemonError(str(quarantine.reason))
@@ -290,8 +290,8 @@ class CommandHandler:
     # ------------------------------------------------------------ on the record thread
 
     def _store(self, command: Command) -> Command | None:
-        """Store the agent's promotion or cancellation in the record, and return the command marked as stored, or None
-        after an error. This needs no driver, so it succeeds for a quarantined guest too.
+        """Store a Promote or CancelPromotion request in the ownership record, and return the command marked as stored.
+        After an error, fail its reply and return None. This needs no driver, so it works in quarantine too.
         """
         update = partial(permits.update, self._records, self._run_dir, command.request.guest)
         try:

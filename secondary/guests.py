@@ -121,7 +121,7 @@ class GuestTable:
         return None
 
     def admit(self, record: Ownership) -> GuestDriver:
-        """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
+        """Create and return a guest's driver. At MAX_DOMAINS, first close obsolete ones. Raises CheckpointdError."""
         if len(self.drivers) >= MAX_DOMAINS:
             self.each(lambda driver: self._remove_driver(driver) if driver.is_obsolete else None)
         if len(self.drivers) >= MAX_DOMAINS:
@@ -192,10 +192,11 @@ class GuestTable:
         self.each(lambda driver: driver.tick(now_ns))
 
     def may_exit(self, since_ns: int) -> bool:
-        """Ask the primaries to invalidate their replicas, and return whether no guest depends on this process.
+        """Ask the primaries to invalidate their replicas, and return whether the daemon may exit because no guest
+        depends on it. `since_ns` is the time at which the exit was requested.
 
-        A primary is not asked while its host may be fenced for another guest, because its guest would be lost too.
-        `since_ns`: when the exit was requested.
+        A primary is not asked while its host may be fenced for another guest. That fence would stop its guest too,
+        which then needs its replica.
         """
         at_risk = self.each(lambda each: (each, each.primary_machine) if each.may_need_fence(since_ns) else None)
 
@@ -226,7 +227,7 @@ class GuestTable:
         return any(each.uuid != uuid and not (each.is_idle or each.state in PROMOTED) for each in self.drivers.values())
 
     def check_vm_memory(self) -> str | None:
-        """Return why the secondary VMs of all guests do not fit into this host's memory."""
+        """Return why the secondary VMs of all guests do not fit into this host's memory, or None if they fit."""
         reserved = sum(each.status.reserved_bytes for each in self._snapshots.values())
         return self._host.readiness.secondary_vm_shortage(self.each(lambda each: each.secondary_vm_guest), reserved)
 
@@ -323,7 +324,7 @@ class GuestTable:
         return results
 
     def report_error(self, uuid: str, error: Exception) -> None:
-        """Raise the alarm for an internal error. A repetition is not logged. Thread-safe."""
+        """Raise a guest's alarm for an unexpected exception, and log it unless it repeats the last one. Thread-safe."""
         if isinstance(error, StateError) and uuid not in self.drivers:  # from loading the record, which is no bug
             problem = Problem("record-unreadable", str(error))
         elif failpoints.strict():
@@ -372,7 +373,9 @@ class GuestTable:
         return uuid in self.quarantined and self.quarantined[uuid].may_have_replica
 
     def _restart(self, quarantine: Quarantine) -> None:
-        """Replace a quarantine by a new driver, unless its replica has to be closed first."""
+        """End a guest's quarantine by creating a new driver. If the old replica is unusable and still open, start to
+        close it instead; a later call then creates the driver.
+        """
         uuid = quarantine.uuid
         record = self._records.load(uuid)
         if failed := quarantine.driver_with_replica(record):

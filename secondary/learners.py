@@ -57,7 +57,7 @@ class Learners:
         self._sessions: dict[str, _Session] = {}  # by UUID, until their volumes are closed
 
     def on_hello(self, peer: Peer, hello: messages.LearnerHello, *, stopping: bool) -> None:
-        """Start a session, or refuse it."""
+        """Start to receive a guest's disks as its learner, or answer `hello` with REFUSED, as always if `stopping`."""
         uuid = hello.info.uuid
         try:
             problem = _EXITING if stopping else self._refusal(peer, hello)

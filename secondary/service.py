@@ -89,7 +89,7 @@ POWEROFF_WAIT_NS = 10_000_000_000  # ns for the primaries to invalidate their re
 
 @dataclass(frozen=True, slots=True)
 class VolumesProbed:
-    """The volumes for the reply to a START_REQUEST have been read."""
+    """A guest's volumes on this host have been probed, so the START_REQUEST of its other host can be answered."""
 
     peer: Peer
     header: Header
@@ -247,7 +247,9 @@ class SecondaryService:
         )
 
     def agent_poll(self, obstacle: Problem | None, valid_ns: int, guests: Mapping[str, Problem]) -> SecondaryStatus:
-        """Record from the agent's poll whether it could complete a failover, and return the daemon's status."""
+        """Record the agent's poll, which is valid for `valid_ns`, and return the daemon's status. `obstacle` is why the
+        agent could not complete any failover, and `guests` has such reasons for single guests, by UUID.
+        """
         self._agent.polled(AgentPoll(obstacle, valid_ns, guests))
         return self.status()
 
@@ -408,8 +410,8 @@ class SecondaryService:
             respond(reply)
 
     def _may_be_up_to_date(self, record: Ownership) -> bool:
-        """Return whether the up-to-date flag may be set for a guest that has no driver. The failed driver of a
-        quarantined guest may still be storing it.
+        """Return whether a guest without a driver has the up-to-date flag, or may still get it because it is
+        quarantined and its failed driver may be storing that flag.
         """
         is_quarantined = record.uuid in self._guests.quarantined
         return record.up_to_date or (is_quarantined and may_become_up_to_date(record))

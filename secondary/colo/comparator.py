@@ -74,7 +74,9 @@ _Flow = TcpStream | _DatagramFlow
 
 
 class _Comparison:
-    """Compares one output epoch of the primary VM with the output of one run of the secondary VM."""
+    """Compares the frames that the primary VM sends between two checkpoints with those that the secondary VM has sent
+    since its last rollback.
+    """
 
     def __init__(self, limits: ComparatorLimits, history: dict[_Connection, SentState]) -> None:
         self.matched = 0
@@ -96,8 +98,8 @@ class _Comparison:
         self.accepting = False
 
     def primary_output(self, record: FeedRecord, packet: Packet) -> None:
-        """Queue an output frame of the primary VM for comparison. Call this before the frame enters the connections'
-        history, which must still describe the base checkpoint.
+        """Queue an output frame of the primary VM for comparison. Call this before adding the frame to the TCP
+        connections' history, which must still describe the checkpoint that the secondary VM started from.
         """
         if not self.accepting:
             return
@@ -197,8 +199,8 @@ class _Comparison:
         return flow
 
     def advance(self) -> None:
-        """Compare the primary VM's oldest pending frames, and count each match. Stop at a frame that has to wait or
-        that diverges, or after _MATCHED_MAX frames.
+        """Compare the primary VM's oldest unmatched frames with the secondary VM's output, and count each match. Stop
+        at a frame that the secondary VM has yet to send, at a divergence, or after _MATCHED_MAX frames.
         """
         pending, self.may_advance = self._pending, False
         for _ in range(min(len(pending), _MATCHED_MAX)):
@@ -270,7 +272,7 @@ class Comparator:
 
     @property
     def divergence(self) -> Divergence | None:
-        """The first reason for a checkpoint since start(). Frames before the one that caused it may still match."""
+        """The first divergence since start(), which requires a checkpoint, or None. Earlier frames may still match."""
         return self._comparison.divergence if self._comparison else None
 
     @property
@@ -294,7 +296,9 @@ class Comparator:
         self._input_size = 0
 
     def record(self, record: FeedRecord) -> None:
-        """Process the next record of the packet feed. A frame is dropped while queued records exceed the limit."""
+        """Queue the packet feed's next record, a network packet or a checkpoint marker, and run the queued work. A
+        packet is dropped if the queued records already exceed ComparatorLimits.size bytes.
+        """
         if record.kind is RecordKind.CHECKPOINT:
             self._checkpoint(record.number, record.output_epoch)
         elif self._records_size <= self._limits.size:
@@ -303,7 +307,7 @@ class Comparator:
         self.resume()
 
     def vm_output(self, interface: int, data: bytes) -> None:
-        """Process a frame of the secondary VM."""
+        """Queue a network packet that the secondary VM has sent on `interface` for comparison, and run queued work."""
         if self._comparison:
             self._queue_output(self._comparison, interface, data)
         elif self._base is not None and self._early_size < self._limits.size:
@@ -321,7 +325,7 @@ class Comparator:
         self.resume()
 
     def resume(self) -> None:
-        """Run the queued steps in order, until none is left or `has_time` returns False."""
+        """Continue the queued comparison work, until none is left or the constructor's `has_time` returns False."""
         while self._has_time():
             if self._comparison and self._comparison.may_advance:
                 self._comparison.advance()
@@ -366,7 +370,8 @@ class Comparator:
             self._queue_output(self._comparison, interface, data)
 
     def _replay_unacknowledged(self, comparison: _Comparison, closed: int) -> None:
-        """Queue the TCP segments that may have been in the guest's receive ring, which a restored guest discards.
+        """Queue as input for the secondary VM the TCP segments that may have been in the guest's receive ring at the
+        checkpoint, because a restored guest discards that ring.
 
         An omission costs a checkpoint, but a wrong replay executes a request twice. So a segment other than a reset is
         replayed only if its connection's history proves that to be harmless.

@@ -25,7 +25,8 @@ def log_bug(uuid: str) -> None:
 
 
 class VmInstance:
-    """Serializes the blocking calls of one secondary VM, and keeps the order of its promotion: drain, merge, promote.
+    """Wraps one secondary VM, runs its blocking calls one at a time, and enforces the order of its promotion: stop the
+    VM, merge its disk overlay, promote.
 
     The methods raise only CheckpointdError, because a bug in a secondary VM must not end the daemon.
     """
@@ -71,7 +72,9 @@ class VmInstance:
                 failpoints.point("secondary.after-merge")
 
     def promote(self, info: DomainInfo) -> DomainInfo:
-        """Make the VM the guest, after merge(). May be retried after any error but VmEndedError."""
+        """Continue this secondary VM as the real guest, and return its new description. Call merge() first. May be
+        retried after any error but VmEndedError.
+        """
         with self._exclusive(), self._detecting_end():
             assert self._merged, "the VM's writes are not on the volumes"
             return self.vm.promote(info)

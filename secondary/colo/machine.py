@@ -47,7 +47,7 @@ class VmPhase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class VmRequested:
-    """The session's primary has sent COLO_REQUEST. If `attempt` is None, it has changed to Remus mode instead."""
+    """The primary has requested a secondary VM (COLO_REQUEST), or, if `attempt` is None, has changed to Remus mode."""
 
     attempt: int | None  # 0: no VM
     now_ns: int = 0
@@ -82,7 +82,7 @@ class Diverged:
 
 @dataclass(frozen=True, slots=True)
 class VmFailed:
-    """An OpenVm, a RollBack or the comparison has failed, or the VM has ended."""
+    """The secondary VM has ended, or its creation, its rollback or the comparison of its output has failed."""
 
     text: str
     ended: bool = False  # the VM can no longer be promoted
@@ -100,7 +100,7 @@ VmEvent = VmRequested | ReplicaChanged | VmOpened | RolledBack | VmReady | Diver
 
 @dataclass(frozen=True, slots=True)
 class OpenVm:
-    """Create the VM in place of the replica's domain. Result: VmOpened or VmFailed."""
+    """Create a secondary VM, which replaces the paused domain that holds the replica. Result: VmOpened or VmFailed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +168,9 @@ class SecondaryVmMachine:
 
     @property
     def is_watched(self) -> bool:
-        """Whether the driver has to report the end of the VM. A rollback revives a VM that has ended while obsolete."""
+        """Whether the driver has to report it if the secondary VM ends: while the VM is compared or paused, and is not
+        being promoted. Before that, the next rollback restarts a VM that has ended.
+        """
         return self.phase in (VmPhase.COMPARING, VmPhase.PAUSED) and not self._replica.is_promoting_vm
 
     def delays_switchover(self, now_ns: int, *, preparing: bool) -> bool:

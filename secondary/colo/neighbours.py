@@ -80,7 +80,9 @@ class NeighbourProxy:
         self._unresolved.put(key, None)
 
     def primary_output(self, interface: int, receiver: Station, *, waits: bool) -> None:
-        """Record an IP packet of the primary VM. `waits`: it is being compared, and has not matched."""
+        """Record the MAC address to which the primary VM has sent an IP packet, and use it to answer a matching address
+        request of the secondary VM. `waits`: the packet is being compared, and has not matched yet.
+        """
         if not _is_unicast(receiver.mac):
             return
         key = _key(interface, receiver)
@@ -122,8 +124,9 @@ class NeighbourProxy:
                 self._answer(key, min(macs, key=lambda mac: (link, mac) in self._vm_macs), inferred=True)
 
     def end_run(self, waiting: Iterable[tuple[int, Station]]) -> None:
-        """End the secondary VM's run: correct the tables where a wrong or missing answer has caused a mismatch, and
-        clear the state of that run. `waiting`: the interface and receiver of the primary VM's unmatched packets.
+        """Clear the state that is valid only until the secondary VM's next rollback. First correct each cached MAC
+        address for which a wrong or missing ARP or neighbour reply has made that VM's output differ. `waiting`: the
+        interface and receiver of the primary VM's unmatched packets.
         """
         corrections = {}
         for interface, receiver in waiting:
@@ -155,7 +158,7 @@ class NeighbourProxy:
         return key not in self._answers and self._bindings.get(key) != self._next_hops.get(key)
 
     def _answer(self, key: _Key, mac: bytes, *, inferred: bool = False) -> None:
-        """Reply to the VM's request for this address, if there is one."""
+        """Send `mac` in reply to the secondary VM's pending ARP or neighbour request for the address `key`, if any."""
         requester = self._requests.pop(key, None)
         if requester and requester.mac != mac:
             link, address = key

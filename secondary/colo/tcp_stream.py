@@ -44,7 +44,9 @@ class Verdict(Enum):
 
 
 class SentState(NamedTuple):
-    """A summary of the primary VM's segments on a connection. A later checkpoint contains at least this state."""
+    """A summary of the TCP segments that the primary VM has sent on one connection. A guest that is restored from a
+    later checkpoint has sent at least these.
+    """
 
     end: int  # the highest sequence number sent, plus one
     last: Segment  # for its path, ack and SACK blocks; without payload
@@ -62,10 +64,8 @@ class SentState(NamedTuple):
         return segment.seq == self.end or segment.ack == self.last.ack or end_of(segment) == self.end
 
     def permits_replay(self, segment: Segment) -> bool:
-        """Return whether a peer's segment may be replayed to the secondary VM: it is unacknowledged, and harmless if
-        the guest has processed it already.
-
-        An open connection discards a duplicate. But the guest may have closed this one, even if no record shows that.
+        """Return whether a remote peer's segment may be delivered to the secondary VM again. The guest must not have
+        acknowledged it, and a duplicate must be harmless even if the guest has since closed the connection unnoticed.
         """
         if self.last.flags & SYN or distance(segment.seq, self.last.ack) < 0:
             return False
@@ -121,7 +121,7 @@ class _Ranges:
         self.edges: list[int] = []
 
     def add(self, start: int, end: int) -> bool:
-        """Add a non-empty range. Returns False, and changes nothing, if there would be too many."""
+        """Add a non-empty range, and return True. Return False, and change nothing, if it would exceed _RANGES_MAX."""
         edges = self.edges
         low, high = bisect_left(edges, start), bisect_right(edges, end)
         if low == high and not low & 1 and len(edges) >= 2 * _RANGES_MAX:
@@ -175,7 +175,9 @@ class TcpStream:
         return self._data_end
 
     def is_followed(self, progress: int | None) -> bool:
-        """Return whether the primary VM has sent up to `progress`, and has also sent any reset of the secondary VM."""
+        """Return whether the primary VM has caught up with the secondary VM: it has sent up to `progress`, an earlier
+        value of that property, and has also sent any TCP reset that the secondary VM has sent.
+        """
         if self._incomparable or self._reset not in (None, self._primary_reset):
             return False
         end = self.base.end if self._primary_end is None and self.base else self._primary_end
@@ -295,7 +297,7 @@ class TcpStream:
             self._fin = end - 1
 
     def _note(self, segment: Segment, seq: int) -> int:
-        """Record a segment's path and what it acknowledges. Returns the position of `seq`."""
+        """Record a segment's network path and the bytes that it acknowledges. Return `seq`, unwrapped from 32 bits."""
         if segment.path not in self._paths:
             if not self._paths:
                 self._end = seq

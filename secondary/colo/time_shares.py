@@ -31,7 +31,7 @@ class TimeShares:
         self._leaked_ns = 0  # the time up to which the buckets have leaked
 
     def may_run(self, uuid: str, now_ns: int) -> bool:
-        """Return whether the guest is within its share. Call this at the start of each turn."""
+        """Return whether a guest is within its share of the server thread's time, and may compare more output now."""
         left_ns, self._leaked_ns = (now_ns - self._leaked_ns) // SHARE_DIVISOR, now_ns
         buckets = sorted(self._buckets.items(), key=lambda item: item[1].level_ns)
         for position, (each, bucket) in enumerate(buckets):  # the fuller ones get what this one does not need
@@ -43,8 +43,8 @@ class TimeShares:
         return uuid not in self._buckets or self._buckets[uuid].level_ns <= BURST_NS
 
     def charge(self, uuid: str, turn_ns: int, threads_ns: int = 0) -> bool:
-        """Record the duration of a turn, and the CPU time of the guest's other threads since the last one. Return
-        whether the guest keeps exceeding its share.
+        """Charge a guest for `turn_ns` of comparing on the server thread, and for `threads_ns` of CPU time on its other
+        threads since the last call. Return whether the guest persistently exceeds its share of time.
         """
         bucket = self._buckets.setdefault(uuid, _Bucket())
         # One long turn may be a stall of this process, so only a series of them fills the bucket, or is an overuse.

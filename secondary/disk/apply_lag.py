@@ -53,7 +53,9 @@ class ApplyLag:
     """
 
     def __init__(self, host: list[ApplyLag] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
-        """Start without a measurement. `host` is the list of open lags that all guests share. `clock` returns s."""
+        """Create an estimator without a measurement. `host` is a list that all guests' estimators share, in which
+        open() registers this one. `clock` returns seconds.
+        """
         self.cost = 0  # cost_of() the committed writes that are not synced to the volumes; set by the store
         self._host = [] if host is None else host  # the lags of all guests with open volumes
         self.devices: frozenset[str] = frozenset()
@@ -144,7 +146,7 @@ class ApplyLag:
             self._measure(self._progressed - self._started, synced=False)
 
     def stop(self, *, synced: bool) -> None:
-        """End the measurement. `synced`: its writes are on stable storage; otherwise they have failed."""
+        """End the measurement of the volumes' speed. It counts only if its writes are `synced` to stable storage."""
         if synced and self._started is not None and self._written_cost:
             self._measure(self._clock() - self._started, synced=True)
         self._started, self._written_cost = None, 0

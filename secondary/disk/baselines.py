@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 
 class SessionRange(NamedTuple):
-    """Maps epochs to the session that sent them: those of `term`, from `first` up to the next session's first."""
+    """The epochs that one session has sent: those of `term`, from `first` until the next session starts."""
 
     identifier: str
     term: int
@@ -169,9 +169,8 @@ class Baselines:
         return {n: Baseline((point,), stored.merged(synced, *disk)) for n, disk in enumerate(self._sizes.items())}
 
     def will_resync(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
-        """Start change logs for a consistent, synced replica that a resync is about to overwrite. If the resync is
-        interrupted and the guest restarts, its resume point no longer applies, but these logs still limit the next
-        resync. Raises DiskFailedError.
+        """Start change logs for a consistent, synced replica that a resync is about to overwrite. They limit what the
+        next resync has to copy, even if this one is interrupted and the guest restarts. Raises DiskFailedError.
         """
         self.start_change_logs(store, paths)
         with self._errors():
@@ -238,8 +237,8 @@ class Baselines:
                 self._log(disk).remove()
 
     def store_inheritance(self, store: DiskStore) -> None:
-        """Store the bitmaps of the owner's other peers in the sessions file, before synced, consistent volumes are
-        closed. An error is only logged.
+        """Save the inherited bitmaps in the file UUID.sessions, before synced, consistent volumes are closed. An error
+        is only logged.
         """
         bitmaps = {disk: self.inheritance.bitmaps(disk) for disk in self._sizes}
         try:
@@ -254,9 +253,9 @@ class Baselines:
             )
 
     def will_merge(self, store: DiskStore, checkpoint: int, layers: Iterable[WriteSet]) -> None:
-        """Store the regions of a disk overlay's `layers` as dirty, before they are merged into the synced volumes.
-        `checkpoint` is the epoch of the guest's memory to which the volumes belong. If the file cannot be written, it
-        is removed with its sync points, so this needs no free space. Raises DiskFailedError.
+        """Store the regions of a disk overlay's `layers` as dirty in the file UUID.sessions, before they are merged
+        into the synced volumes. `checkpoint` is the memory epoch to which the volumes belong. If that file cannot be
+        written, it is removed with its sync points, so this needs no free space. Raises DiskFailedError.
         """
         self.will_replay(store.sizes)
         with self._errors():
@@ -323,9 +322,9 @@ class Baselines:
             return ()
 
     def dirty_regions(self, journal: StoredDiskState, disk: str, size: int, *, in_session: bool) -> dict[str, int]:
-        """Return the number of regions in which a consistent replica's `disk` differs from its sync point, by the
-        identifier of that point's session. `in_session`: the journal may have advanced since it was read, so list every
-        stored session. Raises NewerStateError and OSError.
+        """Count the regions in which a consistent replica's `disk` differs from its sync point, and return {ID of that
+        point's session: count}. With `in_session`, every stored session is a key, because the journal may have advanced
+        since it was read. Raises NewerStateError and OSError.
         """
         stored = self._load(journal)
         sessions = stored.sessions if in_session else filter(None, [_session_of(stored.sessions, journal.epoch)])
@@ -362,8 +361,8 @@ class Baselines:
         return ChangeLog(self._state_dir, self._uuid, disk)
 
     def _load(self, store: DiskStore | StoredDiskState) -> _SessionsFile:
-        """Read the sessions file. Return an empty one if it is missing, is damaged, or belongs to another journal.
-        Raises NewerStateError and OSError.
+        """Read the file UUID.sessions, which maps the journal's epochs to sessions. Return empty content if it is
+        missing, is damaged, or belongs to another journal. Raises NewerStateError and OSError.
         """
         with suppress(FileNotFoundError, codec.CodecError):
             stored = state_file.loads(_SessionsFile, self._path.read_bytes(), self._path)

@@ -102,8 +102,8 @@ def batch_capacity(area: int) -> int:
 
 
 def length_of(block: bytes, limit: int, link: bytes = NO_LINK) -> int:
-    """Return the size in bytes of the batch whose first block is `block`. Return 0 unless that block is the start of a
-    batch with this `link` and at most `limit` bytes.
+    """Return the size in bytes of the batch whose first block is `block`. Return 0 if that block starts no batch, or
+    the batch exceeds `limit` bytes, or its header does not name `link`, the random seed of its predecessor.
     """
     magic, *_, length, _, found = _HEAD.unpack_from(block)
     return length if (magic, found) == (_MAGIC, link) and BLOCK <= length <= limit and length % BLOCK == 0 else 0

@@ -216,7 +216,9 @@ class DirectFile:
             self._synced = self._synced or os.fstat(self._fd)
 
     def grow(self, size: int) -> None:
-        """Extend a raw file to `size` bytes, and sync it. A preallocated file stays so, if there is enough space."""
+        """Extend a raw file to `size` bytes, and sync it. The new range is preallocated unless the file is sparse or
+        space is short.
+        """
         with self._calls.timing(self.name):
             if not self._is_sparse and has_log_space(self._fd, size - self.size):
                 os.posix_fallocate(self._fd, self.size, size - self.size)
@@ -315,7 +317,7 @@ class _GrowingFile(DirectFile):
     def __init__(
         self, journal: Path, limit: int, calls: PendingCalls | None = None, *, read_only: bool = False
     ) -> None:
-        """Open the log, and create it if it is missing. Raises StateError."""
+        """Open or create the log file beside `journal`, which may grow to `limit` bytes. Raises StateError."""
         path = journal.with_suffix(f".{self.kind}")
         self.limit = limit
         try:

@@ -34,8 +34,8 @@ class DiskFlusher:
         self._reported: Problem | None = None  # the last result of on_synced(); cleared by a successful sync
 
     def tick(self, now_ns: int, *, awaited: bool) -> None:
-        """Start a background sync if one is needed and none is running. `awaited`: a part waits for DisksSynced, so
-        sync even if nothing seems pending. After an interrupted resync, poll the closed journal instead.
+        """Start a background sync of the volumes if one is needed and none is running. `awaited`: a part waits for one,
+        so sync even if nothing seems pending. If a resync was interrupted, instead check whether it has been ended.
         """
         if self._running:
             return

@@ -17,8 +17,8 @@ from checkpointd.devices.block.write_set import WriteSet
 
 
 class _Tracked:
-    """One set of inherited bitmaps, and the regions written since the marker that the owner sends ahead of each set.
-    Both are by disk.
+    """One set of inherited bitmaps, and the regions that were written since the owner announced that set with a marker
+    frame. Both are by disk.
     """
 
     def __init__(self, sizes: Mapping[str, int]) -> None:
@@ -48,8 +48,8 @@ class Inheritance:
         self.will_resync()
 
     def will_resync(self) -> None:
-        """Drop the uncommitted bitmaps, and accept no later sync point until the owner sends a new set. A resync may
-        omit a region that the guest has changed and then restored.
+        """Prepare for a resync: drop the uncommitted bitmaps, and add no sync point to the others until the owner sends
+        new ones. They would miss a region that the guest has changed and then restored, which a resync may omit.
         """
         self._pending, self._later = None, {}
         if self._committed:
@@ -67,7 +67,9 @@ class Inheritance:
             self._pending.mark(writes)
 
     def admit(self, payloads: Sequence[bytes]) -> None:
-        """Keep a part's verified BITMAPS payloads for the next commit. Call this after will_write() for its writes."""
+        """Keep the inherited bitmaps and sync points in a part's verified BITMAPS `payloads` until commit(). First pass
+        the part's disk writes to will_write().
+        """
         if peer_bitmaps.MARKER in payloads:
             self._pending = _Tracked(self._sizes)
         received = [peer_bitmaps.unpack(each) for each in payloads if each != peer_bitmaps.MARKER]
@@ -78,7 +80,7 @@ class Inheritance:
                 self._pending.bitmaps[disk] = peer_bitmaps.newest(each for of, each in bitmaps if of == number)
 
     def commit(self) -> None:
-        """Replace the bitmaps by the admitted ones, if there are any, and add the admitted sync points."""
+        """Put into effect the inherited bitmaps and the sync points that admit() has kept, if there are any."""
         if self._pending and self._pending.bitmaps:
             self._committed, self._pending = self._pending, None
         while self._later:

@@ -41,7 +41,7 @@ class LearnerVolumes:
         self._inherited: defaultdict[str, tuple[PeerBitmap, ...]] = defaultdict(tuple)
 
     def receive(self, kind: Kind, payload: BytesLike) -> None:
-        """Accept a bulk frame, without I/O. Call write_batch() after its ack."""
+        """Check and buffer a RESYNC, WRITES or BITMAPS frame, without I/O. Call write_batch() after its ack."""
         if kind is Kind.RESYNC:
             regions = RegionSet.unpack(payload)
             if regions.end > region_count(self._sizes[self._name(kind, regions.disk)]):

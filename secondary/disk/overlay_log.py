@@ -51,8 +51,8 @@ class OverlayLog:
         self._origin = self._last = hashlib.sha256(f"{self._store} {version}".encode()).digest()
 
     def detect_records(self) -> None:
-        """Set `in_use` if the file has records of the current version, and otherwise free its space. Call this once the
-        journal is recovered.
+        """Set `in_use` if the log file has records that apply to the volumes' current content, and otherwise free its
+        space. Call this once the journal is recovered.
         """
         if (file := self.file) is None or file.size < BLOCK:
             return
@@ -94,7 +94,7 @@ class OverlayLog:
         return writes, when
 
     def each_record(self, sizes: Mapping[str, int]) -> Iterator[WriteSet]:
-        """Yield the writes of each record, oldest first. See read()."""
+        """Yield the writes of each record in the log, oldest first, cut to the disks' `sizes`. Raises OSError."""
         for record in self._records():
             _parse(record, sizes, writes := WriteSet())
             yield writes

@@ -62,8 +62,8 @@ class VolumeQuiescer:
         self._quiesce: _Quiesce | None = None
 
     def holds(self, *, journal_full: bool) -> bool:
-        """Return whether the background sync must be postponed. `journal_full`: an epoch waits for a sync, which ends
-        the quiesce because the guest's clients wait for that epoch.
+        """Return whether a quiesce is in effect, so that the background sync of the volumes must wait. This ends a
+        quiesce that has expired, and any quiesce if `journal_full`, because the guest's clients then wait for a sync.
         """
         quiesce = self._quiesce
         if quiesce is None or quiesce.ended or quiesce.reply.cancelled():
@@ -119,7 +119,7 @@ class VolumeQuiescer:
         return {"token": quiesce.token, "epoch": status.epoch, "time": status.time}
 
     def renew(self, token: str) -> None:
-        """Extend the lease of a quiesce. Does nothing if it has ended."""
+        """Keep the quiesce that `token` identifies from expiring for another LEASE_NS. Does nothing if it has ended."""
         if self._quiesce is not None and self._quiesce.token == token:
             self._quiesce.lease_ns = self._clock() + LEASE_NS
 

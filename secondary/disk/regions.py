@@ -44,8 +44,8 @@ class ResyncTracker:
         return self._missing.nbytes
 
     def announced(self, sets: Sequence[RegionSet], baselines: Mapping[int, Baseline]) -> None:
-        """Mark the regions of a RESYNC frame as missing. The first call also limits the other missing regions to those
-        that are dirty in `baselines`, this host's own by disk number, and were not resynced earlier.
+        """Mark the regions that a RESYNC frame lists in `sets` as missing. The first call also stops counting a region
+        as missing if it is clean in `baselines` (this host's, by disk number), or an earlier resync has covered it.
         """
         if not self._announced:
             missing = OutOfSync(self._sizes)
@@ -89,8 +89,8 @@ class ResyncTracker:
             self._digests.popitem(last=False)
 
     def report_holes(self, data: RegionSet, pending: Iterable[tuple[int, int]]) -> bytes:
-        """Record and return the regions of the range of `data` that are holes, as one byte for each. A hole has neither
-        data on the volume nor a `pending` write (start and end, in bytes).
+        """Find and record the holes among the regions that `data` spans, and return one byte for each region: 1 for a
+        hole. A hole is neither set in `data`, nor touched by a `pending` write (start and end, in bytes).
         """
         used, offset = bytearray(data.bitmap), data.first * REGION_BYTES
         for start, end in pending:

@@ -204,8 +204,8 @@ class GuestDisks:
         return self._store is None and stored is not None and stored.state is DiskState.INCONSISTENT
 
     def poll_superblock(self) -> None:
-        """Read the closed journal's superblock, and update status() if the interrupted resync has ended. A forced
-        failover ends it from another process.
+        """Check in the closed journal whether another process, such as a forced failover, has ended an interrupted
+        resync of the volumes. If so, update status().
         """
         stored = self._stored
         with suppress(OSError, StateError):  # the next session reports it
@@ -371,8 +371,8 @@ class GuestDisks:
 
     @property
     def synced_disks(self) -> SyncedDisks | None:
-        """What HELLO_ACK reports of the volumes, so that the primary copies only what can differ. None: the guest has
-        no disks.
+        """The volumes' synced epoch, baselines and resume point, which HELLO_ACK reports so that the primary copies
+        only what can differ. None: the guest has no disks.
         """
         store, synced = self._store, self.synced
         if store is None or not self.baselines.session:
@@ -502,9 +502,9 @@ class GuestDisks:
         return (self._sizing, self._store.lock) if self._store else ()
 
     def reserve_in_memory(self, frames: Sequence[BytesLike]) -> bool:
-        """Reserve memory for the disk writes of a final part without a resync, so that it can run inline. Return True
-        only if admit() and commit() will then be short, and access no file. The caller holds `locks` until admit() has
-        returned.
+        """Reserve memory for the disk writes in `frames`, an epoch's last part, so that the server thread itself can
+        admit and commit it. Return True only if admit() and commit() will then be short, and access no file. The caller
+        holds `locks` until admit() has returned.
         """
         if (store := self._store) is None:
             return True
@@ -659,8 +659,8 @@ class GuestDisks:
             self._resize_reservation(store)
 
     def _account(self, accept: Callable[[WriteSet], None], writes: WriteSet, *, final: bool) -> None:
-        """Pass the writes of a part to the store with `accept`, and count them as received unless that raises. Raises
-        DiskError if a final part leaves a region missing.
+        """Call `accept(writes)` to store a part's disk writes, and then count them toward the resync's progress. Raises
+        DiskError if a `final` part leaves a region of the resync missing.
         """
         spans = [*writes.spans()] if self._regions.missing_bytes else []
         self.baselines.inheritance.will_write(writes)
@@ -771,8 +771,8 @@ class GuestDisks:
 
     def start_change_logs(self) -> None:
         """Start the change logs of the synced volumes, without which the start gate refuses a boot. A failover calls
-        this before its claim: the record makes this host the owner before hand_over(), and after a crash in between the
-        guest must still boot.
+        this before its claim, so that the guest can still boot if this host becomes the owner and then crashes before
+        hand_over().
         """
         if self._store is not None:
             self.baselines.start_change_logs(self._store, self._paths)
@@ -892,7 +892,7 @@ class GuestDisks:
         untouched: bool,
         booted: bool = False,
     ) -> DiskStore:
-        """Open journal and volumes. Raises StateError and VolumeError."""
+        """Open the journal and the volumes exclusively. See begin() for the options. Raises StateError, VolumeError."""
         with ExitStack() as undo:
             volumes = {}
             for disk, size in info.disks.items():

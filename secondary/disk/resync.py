@@ -120,8 +120,8 @@ class Resync:
             self.writing_bytes = 0
 
     def write(self, writes: WriteSet, point: ResumePoint | None) -> None:
-        """Save the old content in the undo log, store a superblock, and then write and sync the volumes. The superblock
-        has the resume `point`, which must be valid whichever of the writes complete.
+        """Apply `writes` to the volumes durably, after saving the old content in the undo log and storing a superblock.
+        That superblock has the resume `point`, which must be valid whichever of the writes complete.
         """
         if self.undo is UndoState.ACTIVE:
             with self._using_undo_log():
@@ -144,7 +144,7 @@ class Resync:
 
     @contextmanager
     def _using_undo_log(self) -> Iterator[None]:
-        """Abandon the undo log if it turns out to be unusable. The next superblock records that."""
+        """Return a context that catches UndoLostError, and then continues the resync without its undo log."""
         try:
             with errors_of(self._log.file):
                 yield

@@ -56,9 +56,8 @@ PACKED: Final = SAMPLES_MAX * _SAMPLE.size  # bytes that the samples of a guest 
 
 
 class AppliedRanges:
-    """The byte ranges that the last syncs have written to each disk, from which new samples can be read. A guest
-    rewrites some blocks in every epoch, so one sync may overwrite all recent samples that VolumeSamples.after() has
-    chosen.
+    """The byte ranges that the last syncs have written to each disk. New samples are read from these ranges if a sync
+    overwrites all recent samples, as happens when a guest rewrites the same blocks in every epoch.
     """
 
     def __init__(self) -> None:
@@ -69,8 +68,8 @@ class AppliedRanges:
             self._syncs.setdefault(disk, deque(maxlen=APPLIED_MAX)).append(bounds)
 
     def outside(self, writes: WriteSet) -> dict[str, list[tuple[int, int]]]:
-        """Return, by disk, up to APPLIED_MAX recently written ranges that `writes` do not touch, newest first. The
-        newest syncs are dropped if `writes` overwrite them entirely.
+        """Return, by disk, up to APPLIED_MAX recently written ranges that `writes` do not touch, newest first. Also
+        remove the ranges of the latest syncs from this object if `writes` overwrite all of them.
         """
         later, found = writes.bounds(), {}
         for disk, syncs in self._syncs.items():
@@ -103,8 +102,8 @@ class VolumeSamples:
         self._disks = disks
 
     def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeSamples:
-        """Return samples that remain valid while `writes` are applied. If the writes hit all samples of a disk, new
-        ones are read from its head.
+        """Return the samples that `writes` do not overlap, and that therefore stay valid while those are applied. If a
+        disk loses all of its non-zero samples, new ones are read from the first HEAD_BYTES of its volume.
         """
         found = {}
         for disk, samples in self._disks.items():
@@ -149,8 +148,8 @@ class VolumeSamples:
         return VolumeSamples(found)
 
     def replaced_by(self, writes: WriteSet, batches: Sequence[WriteSet], volumes: Mapping[str, File]) -> VolumeSamples:
-        """Return these *before-images*, plus samples of some contents that `writes` replace. A volume that has such a
-        content again was rolled back. `batches` are the sets that were merged into `writes`, oldest first.
+        """Return this set of before-images, extended by samples of some of the old data that `writes` overwrite.
+        `batches` are the write sets that were merged into `writes`, oldest first.
         """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks), BEFORE_IMAGES_MAX)
         for disk in found.keys() & volumes.keys() if limit >= SAMPLES_PER_BATCH else ():
@@ -224,9 +223,9 @@ def _with_newest(kept: list[ExtentSample], newest: Sequence[ExtentSample], limit
 
 
 def _evicted(new: ExtentSample, limit: int) -> int:
-    """Return the index of the sample that `new` displaces from a list of `limit` + 1. The probability falls
-    exponentially with the index, so the ages of the samples grow exponentially. A hash takes the place of a random
-    number, so that a replay of the batch gives the same samples.
+    """Choose which sample to drop from a list of `limit` + 1, newest first, to make room for `new`, and return its
+    index. Older samples are exponentially less likely to be chosen, so samples of all ages remain. The choice is a hash
+    of `new`, so that a replay of the journal gives the same samples.
     """
     bits = int.from_bytes(hashlib.blake2s(_pack(new)).digest()) % (1 << AGE_BITS)
     return limit - bits.bit_length() * (limit - SAMPLES_PER_BATCH) // AGE_BITS
@@ -319,7 +318,9 @@ def _read_range(volume: File, start: int, end: int) -> ExtentSample | None:
 
 
 def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
-    """Return samples in the head of a volume that `writes` do not change, or a sample of zeros if there is no other."""
+    """Return up to two samples of sectors in a volume's first HEAD_BYTES whose content `writes` do not change. A sector
+    of zeros is used only if there is no other.
+    """
     old = _head(volume)
     new = writes.overlaid(disk, old)
     same = [

@@ -293,7 +293,7 @@ class DiskStore:
                 self._admitted, self._admitted_spool = WriteSet(), Spool()
 
     def _add_commit(self, batch: Batch, spool: Spool) -> None:
-        """Queue a committed batch for the journal and the volumes, and add its cost. The caller holds `_memory`."""
+        """Queue a committed batch for writing, and add it to the apply lag. The caller holds the lock `_memory`."""
         self._commits.append(commit := _Commit(batch, spool, spool.cost + cost_of(batch.writes)))
         self._commits_size += batch.writes.size
         self._apply_lag.cost += commit.cost
@@ -385,7 +385,7 @@ class DiskStore:
     def hand_over(self) -> EpochId:
         """Sync, and mark the volumes as in use by a guest. The caller then closes them and starts the guest.
 
-        Returns `synced`. Raises DiskFailedError; then retry, or call begin_resync().
+        Returns the epoch that is on the volumes. Raises DiskFailedError; then retry, or call begin_resync().
         """
         if self.state is not DiskState.IN_USE:
             self._require_state(DiskState.CONSISTENT)
@@ -456,10 +456,10 @@ class DiskStore:
             self._volumes.snapshot = snapshot
 
     def merge(self, overlay: DiskOverlay, will_merge: Callable[[list[WriteSet]], None]) -> None:
-        """Move the writes of an overlay() to the volumes, in one batch for each layer, and discard the admitted ones.
+        """Write a secondary VM's `overlay` to the volumes, one batch for each layer, and discard uncommitted writes.
 
-        `synced` does not advance, although the volumes then differ from that epoch. So the caller must record the
-        difference durably in `will_merge`, which is called with the layers once `synced` is final.
+        The volumes then differ from the epoch `synced`, which does not advance. So `will_merge` has to record the
+        difference durably. It is called with the layers before they are written, once `synced` is final.
 
         Raises DiskError, or what `will_merge` raises. The next call resumes at the failed step.
         """
@@ -738,8 +738,8 @@ class DiskStore:
             self._apply()
 
     def _apply(self) -> None:
-        """Write the journal's durable batches to the volumes, and sync them: steps 3 to 5 in the module's docstring.
-        After an error, the next call repeats these steps.
+        """Store a superblock, write the journal's durable batches to the volumes, and sync those. Then free the
+        batches' space in the spool file. After an error, the next call repeats these steps.
         """
         with self._memory:
             commits = [*takewhile(lambda commit: commit.position, self._commits)]
@@ -808,5 +808,5 @@ class DiskStore:
 
 
 def _covering(commits: Sequence[_Commit]) -> list[WriteSet]:
-    """Return sets that cover all writes of these batches. Only their ranges are meaningful."""
+    """Return write sets whose ranges include all writes of `commits`. Their data must not be used."""
     return [writes for commit in commits for writes in (commit.spool.covered, commit.batch.writes) if writes.count]

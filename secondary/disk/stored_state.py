@@ -104,9 +104,9 @@ def samples_of(superblock: Superblock) -> VolumeSamples:
 
 
 def find_mismatch(journal: Journal, volumes: Mapping[str, File], replayed: WriteSet | None) -> Problem | None:
-    """Return why the volumes do not belong to the journal, or None if they do. Call read_batches() first. `replayed`
-    covers the writes of those batches. It is None if some are not known, and a disk without samples is then not
-    checked.
+    """Return why the volumes do not belong to the journal, or None if they do. `replayed` covers the writes of the
+    batches from journal.read_batches(), which must be called first. Pass None if some of those writes are not known; a
+    disk without samples is then not checked.
     """
     superblock = journal.superblock
     if superblock is None or journal.is_damaged:

@@ -50,7 +50,8 @@ class UndoLog:
         self._logged: dict[tuple[str, int], int] = {}  # by disk and MiB, a bit for each sector; least recent first
 
     def save(self, writes: WriteSet) -> None:
-        """Log what `writes` will overwrite, sync the log, and advance `end`. Store `end` before applying the writes.
+        """Append the data that `writes` will overwrite to the log, and sync it. Before applying the writes, the caller
+        has to store the log's new `end` in the journal's superblock.
 
         Raises UndoLostError or OSError. Do not call save() again after either, except after clear().
         """
@@ -162,7 +163,7 @@ class UndoLog:
 
 
 def _size_of(previous: WriteSet) -> int:
-    """Return the size of a record in bytes, without its padding."""
+    """Return the bytes that an undo log record with the `previous` data takes, without its padding."""
     return _HEADER.size + previous.count * ENTRY.size + previous.size
 
 

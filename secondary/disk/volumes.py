@@ -33,11 +33,11 @@ class ReplicaVolumes:
         self.applied = AppliedRanges()  # of the batches since the volumes became consistent
 
     def sample_outside(self, replayed: WriteSet) -> None:
-        """Update `samples` for the next superblock, so that they avoid the writes that its replay would repeat."""
+        """Replace `samples` by ones outside `replayed`, the writes that a replay of the journal would repeat."""
         self.samples = self.samples.outside(replayed, self.files).including(self.applied.outside(replayed), self.files)
 
     def reset_history(self) -> None:
-        """Drop the applied ranges and the before-images, because the volumes are about to be resized or resynced."""
+        """Drop the recently written ranges and the before-images, before the volumes are resized or resynced."""
         self.applied, self.before_images = AppliedRanges(), VolumeSamples(dict.fromkeys(self.files, ()))
 
     def write(self, writes: WriteSet) -> None:

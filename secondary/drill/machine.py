@@ -131,8 +131,8 @@ class DrillMachine:
         return None
 
     def _precedence(self, change: StateChange) -> Problem | None:
-        """Return the problem with which a guest's state change ends the drill, if it does. A drill needs its own guest
-        in `standby`, and must not compete with the start of any other guest.
+        """Return the problem with which the drill ends because a guest has changed its state, or None if it continues.
+        Any change of the drill's own guest ends it, and so does the takeover of another guest.
         """
         if change.uuid != self._uuid:
             taking_over = change.state in TAKING_OVER

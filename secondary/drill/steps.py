@@ -60,7 +60,7 @@ class DrillSteps:
     # ------------------------------------------------------------ on the drill thread
 
     def attempt(self, step: Callable[[], Event]) -> Event:
-        """Run copy(), resume() or confirm(), and return its event or its problem."""
+        """Run `step`, which is copy(), resume() or confirm(). Return its event, or a Problem if it fails."""
         try:
             event = self.problem() or step()
         except UnsupportedGuestError as error:
@@ -91,7 +91,7 @@ class DrillSteps:
         failpoints.point("drill.pages-written")
 
     def resume(self) -> Event:
-        """Start the copy, wait for evidence that it runs, and prepare the probe's network."""
+        """Start the drill's copy of the guest, wait for evidence that it runs, and prepare the probe's network."""
         assert self._copy is not None, "copy() has set it"
         self._copy.start(self._state)
         failpoints.point("drill.started")

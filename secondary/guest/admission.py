@@ -29,7 +29,7 @@ class AdmissionError(CheckpointdError):
 
 
 def refuse_clone(info: DomainInfo) -> NoReturn:
-    """Raise HypervisorError for a guest whose UUID is in use on this host, other than through a failover."""
+    """Raise the HypervisorError that refuses a guest because another one with its UUID already runs on this host."""
     raise HypervisorError(
         f"A guest with the UUID of {info.name} already runs on the secondary's host. If {info.name} is a clone, "
         "give it a new UUID. Otherwise destroy the other guest first."
@@ -87,10 +87,11 @@ class LocalDomains:
             return False
 
     def runs_other_domain(self, uuid: str, requester: str, *, promoted: bool, quiet: bool = False) -> bool | None:
-        """Return whether the guest runs here in a domain other than `requester` (see identity_of()); None: unknown at
-        the moment, which is logged unless `quiet`. `promoted`: this secondary has started the guest.
+        """Return whether the guest runs on this host in a domain other than `requester`, the identity_of() of the
+        domain that asks for protection. Return None if the hypervisor cannot be queried now, and log that unless
+        `quiet`. `promoted`: this secondary has started the guest.
 
-        Where the host is an entire machine, as with Xen, the requester counts too: a host cannot be its own secondary.
+        On Xen, `requester` itself counts too, because a machine cannot be its own standby.
         """
         try:
             domains = self._hypervisor.domains()

@@ -69,7 +69,9 @@ NextEvent = ColoEvent | ev.OutputMatched | ev.SecondaryVmEnded | None
 
 
 class TimeSlice:
-    """Limits a call to SLICE_NS. The call checks has_time() before each step, which returns False outside run()."""
+    """Limits the duration of a function that run() calls to SLICE_NS. The function has to check has_time() before each
+    step of its work. Outside run(), has_time() returns False.
+    """
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
@@ -86,7 +88,9 @@ class TimeSlice:
             self._is_open = False
 
     def has_time(self) -> bool:
-        """Return whether time is left. The slice starts at the first call, so even the slowest host makes progress."""
+        """Return whether the current time slice has time left. Its clock starts at the first call of this method, so
+        even the slowest host makes progress.
+        """
         if self._end_ns is None:
             self._end_ns = self._clock() + SLICE_NS
         elif self._is_open:
@@ -160,7 +164,7 @@ class SecondaryVmDriver:
         return self.machine.delays_switchover(self._clock(), preparing=self._worker.is_preparing)
 
     def on_request(self, attempt: int | None, interval_ns: int) -> NextEvent:
-        """Return the VmRequested event for the primary's request, and store `interval_ns`, its --interval."""
+        """Store the primary's checkpoint interval, and return the VmRequested event for its choice of COLO or Remus."""
         self._interval_ns = interval_ns
         return colo.VmRequested(attempt, self._clock())
 
@@ -230,7 +234,7 @@ class SecondaryVmDriver:
         return self._check_end()
 
     def interrupt(self) -> None:
-        """Pause the VM if it is the copy to promote. Otherwise make a rollback fail soon."""
+        """Pause the secondary VM if it is the copy to promote. Otherwise interrupt its rollback, if one is running."""
         if self._instance is None:
             return
         if not self._replica.promotes_vm:
@@ -303,8 +307,8 @@ class SecondaryVmDriver:
         return self._guests.serves_others(self._uuid) and self._shares.charge(self._uuid, turn_ns, threads_ns)
 
     def _next_result(self) -> NextEvent:
-        """Return the comparison's next unreported match, divergence or failure as an event, or None. If there are
-        several, handle() returns the next one.
+        """Return an event for the next unreported result of comparing the two VMs' output: a match, a divergence or a
+        failure. Return None if there is none.
         """
         instance, comparator, base = self._instance, self._comparator, self.machine.base
         if self.machine.phase is not colo.VmPhase.COMPARING:

@@ -217,7 +217,7 @@ class GuestDriver:
         return self._liveness if self._liveness.is_on(scope) else None
 
     def may_need_fence(self, since_ns: int) -> bool:
-        """Return whether the primary's host may still have to be fenced. Only contact after `since_ns` counts."""
+        """Return whether the primary's host may yet need a fence. A message before `since_ns` does not rule it out."""
         return self.machine.may_need_fence(recent_contact=self._liveness.contact_since(since_ns))
 
     def replica_facts(self, domain: str) -> ReplicaFacts:
@@ -253,7 +253,7 @@ class GuestDriver:
                 self._guests.report_change(change)
 
     def _condition(self) -> tuple[object, ...]:
-        """Return the facts whose change is published at once, whichever event has caused it."""
+        """Return a summary of the guest's state. If an event changes it, the status is published at once."""
         machine, session = self.machine, self.machine.session
         vm = self._colo.report, session.output_acked, session.vm_lost
         return machine.state, machine.reason, session.resync_reason, self.peer_connected, vm
@@ -277,7 +277,7 @@ class GuestDriver:
         return self._reporter.reduced_status(error)
 
     def add_measurements(self, status: ReplicaStatus, age_ns: int) -> ReplicaStatus:
-        """Return `status`, which was published `age_ns` ago, with the current measurements. See StatusSource."""
+        """Return a copy of `status`, which was published `age_ns` ago, with current ages and statistics."""
         hello, vm = self._connections.hello, status.secondary_vm
         return replace(
             self._reporter.with_progress(status, age_ns, self._liveness.detector),
@@ -406,7 +406,7 @@ class GuestDriver:
             self._run_event(self._handle, aborted)
 
     def on_bad_frame(self, peer: Peer, text: str) -> None:
-        """Suspend the session if the malformed frame arrived on one of its connections."""
+        """Suspend the session after a malformed frame, described by `text`, if `peer` is one of its connections."""
         if self.machine.session.number is not None and peer in (self._connections.peer, self._connections.bulk_peer):
             self.handle(ev.ProtocolFault(self._session, text))
 
@@ -605,7 +605,7 @@ class GuestDriver:
             self._on_state_change(before, machine.state)
 
     def _prepare(self, event: ev.SecondaryEvent) -> ev.SecondaryEvent:
-        """Apply the side effects of a probe, a fence or a failed start, and return its event for the state machine."""
+        """Return `event`, completed for the state machine, after applying its side effects, such as on metrics."""
         match event:
             case ev.ProbeDone():
                 return replace(event, neighbour_age=self._liveness.neighbour_age())
@@ -826,7 +826,7 @@ class GuestDriver:
         self._jobs.replica.submit(self._worker.disks.load_stored_state, record.name, record.replicas)
 
     def may_exit(self, *, may_request: bool) -> bool:
-        """Advance the daemon's shutdown (see ev.ExitRequested), and return whether this guest allows the exit."""
+        """Send ExitRequested to the state machine, and return whether this guest allows the daemon to exit."""
         self.handle(ev.ExitRequested(self._clock(), may_request))
         return self.machine.may_exit(timed_out=self.is_obsolete)
 
@@ -913,7 +913,7 @@ def _code_of(problem: Problem | None) -> str | None:
 
 
 def _opened(session: int, result: ev.SecondaryEvent | messages.ContentRequest | None) -> GuestEvent:
-    """Return the event for a result of ReplicaWorker.open_disks(). HELLO_ACK waits for SessionOpened."""
+    """Convert a result of ReplicaWorker.open_disks() to an event: SessionOpened for None, which means success."""
     if isinstance(result, messages.ContentRequest):
         return ReplyReady(session, result)
     return result or ev.SessionOpened(session)

@@ -34,7 +34,7 @@ class Connections:
         self._pending: dict[int, tuple[Peer, messages.Hello]] = {}  # unanswered HELLOs by session
 
     def owns(self, key: bytes, session: int, term: int) -> bool:
-        """Return whether this is the current session, and the peer with this key opened it."""
+        """Return whether `session` of `term` is the current session, and the peer with the public `key` opened it."""
         if self.hello is None or self.peer is None or not self._is_open(self.hello):
             return False
         return (self.peer.key, self.hello.session, self.hello.term) == (key, session, term)
@@ -90,14 +90,16 @@ class Connections:
         return Lineage(self.hello.generations, identity_of(self.hello.info))
 
     def start_session(self, step: ev.BeginSession) -> tuple[Peer, messages.Hello]:
-        """Make this session the current one. Return its connection and its HELLO."""
+        """Make the session that `step` begins the current one. Return its connection and its HELLO."""
         assert step.request is not None, "on_hello() has created the event"
         self.peer, self.hello = step.request
         self.record = self._last_record
         return self.peer, self.hello
 
     def accept(self, session: int) -> messages.Hello:
-        """Return the current session's HELLO, and switch to the connection on which it was last repeated."""
+        """Prepare to accept the current `session`: send replies on the connection of its latest HELLO from now on, and
+        return the session's HELLO.
+        """
         assert self.hello is not None, "only the current session is acknowledged"
         self.peer, _ = self._pending.pop(session, (self.peer, None))
         return self.hello
@@ -128,8 +130,8 @@ class Connections:
             self.send(translation.to_message(step, self.hello.session))
 
     def protected_from(self, domain: str) -> str:
-        """Return the address and name of the domain that has a live session, or "" if there is none or it is `domain`
-        itself (see identity_of()).
+        """Return the address and name of the domain that replicates this guest here in a live session. Return "" if
+        there is none, or if its identity_of() is `domain`.
         """
         other = self.hello is not None and identity_of(self.hello.info) != domain
         return self._location() if other and has_live_session(self._machine) else ""

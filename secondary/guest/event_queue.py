@@ -28,7 +28,7 @@ class EventQueue(Generic[Event_contra]):
 
     @property
     def is_empty(self) -> bool:
-        """Whether all events of put() have been delivered."""
+        """Whether every event that was passed to put() has been delivered."""
         return not self._queued
 
     def put(self, event: Event_contra | Exception) -> None:

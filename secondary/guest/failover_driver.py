@@ -30,7 +30,9 @@ from checkpointd.util.proc import boot_id
 
 @dataclass(frozen=True, slots=True)
 class WritePrepared:
-    """The replica thread has prepared the volumes or the domain for a `write` of the record, or `problem` is set."""
+    """The replica thread has finished the work that must precede a `write` of the ownership record: syncing the volumes
+    for a claim, or destroying the domain for a cancellation. If that has failed, `problem` is set.
+    """
 
     write: ev.StoreClaim | ev.CancelPromotion
     problem: str | None = None
@@ -49,7 +51,7 @@ FailoverInstruction = (
 
 
 class FailoverDriver:
-    """Submits each failover instruction as a job of a guest's thread. Runs on the server thread; decides nothing."""
+    """Executes the state machine's failover instructions as jobs on the guest's threads. Used by the server thread."""
 
     def __init__(
         self,
@@ -137,10 +139,10 @@ class FailoverDriver:
 def store(
     records: OwnershipStore, run_dir: Path, known: Ownership, write: ev.RecordWrite, clock: Clock
 ) -> ev.RecordStored | ev.RecordFailed:
-    """Apply `write` to a guest's record and permit, and return the result once it is on stable storage.
+    """Apply `write` to a guest's ownership record and permit, and return the result once it is on stable storage.
 
-    `known`: the state machine's record. Nothing is changed if the guest has joined or left a cluster since, because the
-    terms of two arbiters are unrelated.
+    `known` is the state machine's copy of that record. Nothing is changed if the guest has joined or left a cluster
+    since it was read, because the terms of two arbiters are unrelated.
     """
 
     def change(old: Ownership) -> Ownership:

@@ -76,7 +76,7 @@ class Fencer:
         fence_timeout: float,
         clock: Clock,
     ) -> None:
-        """`fence_timeout` is in seconds."""
+        """Create a fencer whose fences come from `make_fence(info, address)`, and may take `fence_timeout` seconds."""
         self._uuid = uuid
         self._records = failover_log.records
         self._failover_log = failover_log
@@ -88,7 +88,9 @@ class Fencer:
         self._name = self._address = ""  # of the session's guest and its primary
 
     def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool = True) -> Problem | None:
-        """Create the fence for a new session, while the primary is reachable. `needs_fence`: see StandbyArbiter."""
+        """Create the fence for a new session's primary at `address`, or a dummy unless `needs_fence`. Return why that
+        has failed, or None.
+        """
         self.close()
         self._name, self._address = info.name, address
         try:

@@ -82,7 +82,7 @@ class PeerLiveness:
 
     @property
     def ignored(self) -> bool:
-        """Whether the engine's messages are ignored as signs of life, because it has reported its guest's host lost."""
+        """Whether the primary's messages no longer count as signs of life, after an END with the reason HOST_LOST."""
         return self._machine.peer.host_reported_lost
 
     @property

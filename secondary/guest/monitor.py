@@ -92,8 +92,8 @@ class FailoverMonitor:
         self._switchover_check = JobThread(f"switchover-{uuid[:8]}")
 
     def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool) -> None:
-        """Start a job that creates the fence for a new session. If the domain needs another CPU, QEMU or configuration
-        than the last one, also discard the result of the last host check.
+        """Start a job that creates the fence for a new session. If the guest needs another CPU, QEMU or configuration
+        than in the last session, also discard the last result of checking that this host could start it.
         """
         if _needs(info) != self._needs:
             self._needs, self._host_problem = _needs(info), CHECK_PENDING
@@ -121,8 +121,8 @@ class FailoverMonitor:
         self._replica_due_ns = self._clock() + REPLICA_CHECK_NS
 
     def check_soon(self) -> None:
-        """Make the next check of the fence and the host due now, unless one is running. The driver calls this after a
-        fence, for example, which may have aborted the last check.
+        """Make the periodic check of the fence device and this host's resources due now, unless it is running. The
+        driver calls this after a fence, for example, which may have aborted the last check.
         """
         if self.due_ns is not None:
             self.due_ns = self._clock()
@@ -132,7 +132,9 @@ class FailoverMonitor:
         self._switchover_check.start(lambda: self._events.put(self._check_switchover(info)))
 
     def on_fence_checked(self, event: FenceChecked) -> Problem | None:
-        """Store a fence check's result, and schedule the next. Return the problem if it is new in this session."""
+        """Store the result of a check that the primary's host can be fenced, and schedule the next check. Return the
+        problem that it has found, unless this session has had the same result just before.
+        """
         self.due_ns = self._clock() + (0 if event.new_session or self._must_repeat else CHECK_INTERVAL_NS)
         before, self.fence_problem = self.fence_problem, event.problem
         return event.problem if event.new_session or event.problem != before else None

@@ -161,8 +161,8 @@ class OverwriteCheck:
         return None
 
     def end(self, *, final: bool = False) -> None:
-        """Record that the memory replica is gone. `final`: see Ownership.without_replica(). An error is only logged,
-        because it merely makes the start gate stricter than necessary.
+        """Store in the ownership record that the memory replica is gone. `final`: the guest has shut down, and the
+        volumes have all its writes. An error is only logged, because it merely makes the start gate stricter.
         """
         try:
             if final or self._records.load(self._uuid).has_replica:
@@ -190,7 +190,7 @@ class OverwriteCheck:
         return found
 
     def _probe_leaving(self, record: Ownership, info: DomainInfo, disks: GuestDisks) -> list[VolumeProbe]:
-        """Return the intact replicas of the disks that the guest no longer has."""
+        """Probe this host's volumes of disks that were removed from the guest, and return those that are intact."""
         found = []
         for disk in record.replicas.keys() - info.disks.keys():
             with suppress(VolumeError, OSError):  # its storage may be gone too
@@ -247,8 +247,8 @@ def _require_unused(volumes: Sequence[VolumeProbe], disks: GuestDisks | None) ->
 
 
 def _probe_again(record: Ownership, volume: VolumeProbe, opened: OpenVolume) -> VolumeProbe:
-    """Return the probe `volume`, updated for the file or device that was actually opened. If the volume may be
-    overwritten because it is blank or discarded, verify that again. Raises VolumeError.
+    """Return `volume`, an earlier probe's result, updated for the file or device that was actually `opened`. If it may
+    be overwritten because it is blank or discarded, verify that again. Raises VolumeError.
     """
     known = record.volume(volume.path)
     is_void = known is not None and known.content is VolumeContent.DISCARDED and not consent.is_valid(known)
@@ -261,15 +261,15 @@ def _probe_again(record: Ownership, volume: VolumeProbe, opened: OpenVolume) -> 
 
 
 def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
-    """Return the recorded content of a volume, provided that its identity and its disk are unchanged."""
+    """Return what kind of data `record` lists for a volume; UNKNOWN if the volume's identity or disk has changed."""
     known = record.volume(volume.path)
     same = known is not None and (known.identity, known.disk) == (volume.identity, volume.disk)
     return known.content if known and same else VolumeContent.UNKNOWN
 
 
 def _kept_content(record: Ownership, volume: VolumeProbe, source: Lineage) -> VolumeContent:
-    """Return the recorded content on which a resync can build, for a volume that may be overwritten. Return UNKNOWN if
-    it may be overwritten only because it is discarded or blank. Then all regions must be compared.
+    """Return what kind of data `record` lists for a volume that a resync from `source` may overwrite. Return UNKNOWN,
+    so that the resync compares all regions, if the overwrite is allowed only because the volume is discarded or blank.
     """
     content = _content(record, volume)
     only_blank = volume.blank and containment.ancestry(record.generations, source.generations)

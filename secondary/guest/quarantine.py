@@ -99,8 +99,8 @@ class Quarantine:
         )
 
     def add_measurements(self, status: ReplicaStatus, age_ns: int) -> ReplicaStatus:
-        """Return `status` with the size of the kept replica. Without it, the readiness check would count that memory as
-        used and also as reserved.
+        """Return `status` with the size of the failed driver's replica, if that is still in memory. Without the size,
+        the check for free memory would count the replica twice, as used and as reserved.
         """
         driver = self._driver
         return replace(status, replica_bytes=driver.worker.nbytes) if driver and self.ram_pages else status
@@ -126,8 +126,9 @@ class Quarantine:
             self._report_no_replica(peer, hello)
 
     def on_hello(self, peer: Peer, hello: messages.Hello) -> None:
-        """Answer a HELLO with REFUSED, if its primary may safely continue without this host. While a replica may be
-        kept, only the replica's own domain gets that reply. The guest must not run here. Raises StateError.
+        """Answer a HELLO with REFUSED, if its primary may safely continue without this host. While the failed driver
+        may have a replica, a HELLO for any other domain is ignored. Call this only if the guest does not run on this
+        host. Raises StateError.
         """
         last = self._last_hello(peer)
         if not self.may_have_replica or (last and identity_of(last.info) == identity_of(hello.info)):
@@ -153,8 +154,8 @@ class Quarantine:
     # ------------------------------------------------------------ the failed driver
 
     def advance(self) -> bool:
-        """Stop the failed driver, and close a replica that is not kept. Return whether that is complete. Call this at
-        each tick.
+        """Start the next background step: stop the failed driver, and then close its replica unless a new driver may
+        take that over. Return whether no step is running or left. Call this at each tick.
         """
         if self._background.running:
             return False
@@ -179,7 +180,9 @@ class Quarantine:
         return None
 
     def evict(self, *, replica: bool) -> bool:
-        """Handle an eviction, and return whether the volumes are closed. `replica`: also discard a kept replica."""
+        """Return whether the quarantined guest's volumes are closed, as an eviction requires. With `replica`, also give
+        up the replica of the failed driver once that has stopped, so that advance() closes it.
+        """
         if replica and self._phase is _Phase.STOPPED:
             self.may_have_replica = False
         return self._phase is _Phase.CLOSED

@@ -215,7 +215,7 @@ def _reserved(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:
 
 
 def _unassigned(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:
-    """Return the bytes that Xen has left once the domains of these replicas are complete."""
+    """Return the bytes of Xen's free memory that remain once the domains of these replicas have all their pages."""
     promised = sum(_domain_growth(each.reserved_bytes, 1, capacity.domains.get(each.uuid)) for each in replicas)
     return max(0, capacity.guest_memory_free - promised)
 
@@ -233,10 +233,11 @@ def _secondary_vm_memory(guest: DomainInfo, options: SecondaryOptions) -> int:
 
 
 def _version(program: str, guests: str, hosts: str, *, same_series: bool = False) -> CheckResult:
-    """Check that the secondary's version of `program`, `hosts`, can restore a guest of the version `guests`.
+    """Check that the secondary's `program` (Xen or QEMU), of version `hosts`, can restore a guest that runs under
+    version `guests`.
 
-    Xen and QEMU load only the state that the same or an earlier release series has saved, such as 7.2. Patch releases
-    do not change that state. `same_series`: refuse a later series too (see DomainInfo.needs_same_series).
+    Both programs load only state from the same or an earlier release series, such as 7.2, whatever the patch release.
+    With `same_series`, a later series on the secondary is refused too.
     """
 
     def numbers(version: str) -> list[int]:
@@ -330,8 +331,9 @@ class ReadinessCheck:
         retained: Callable[[], Mapping[str, int]] = dict,
         other_cpus: Sequence[CpuPolicy] = (),
     ) -> None:
-        """Create the check for this host. `replicas` returns the status of each guest of its secondary, and `retained`
-        the bytes of retained memory by UUID. Both may be called on any thread. `other_cpus`: see HostFacts.
+        """Create the check of whether this host could keep and start a guest. `replicas` returns the status of each
+        guest of its secondary, and `retained` the bytes of retained memory by UUID. Both may be called on any thread.
+        `other_cpus` are the CPUs of the cluster's other hosts.
         """
         self._other_cpus = other_cpus
         self._options = options
@@ -353,8 +355,8 @@ class ReadinessCheck:
         return list(assess(guest, facts, colo=colo))
 
     def problem(self, guest: DomainInfo, *, strict: bool = False) -> Problem | None:
-        """Apply all rules, and return the first refusal, or None. With `strict`, a rule whose result is unknown is a
-        problem too. Also logs a lack of space for spill files, the first time that it is found.
+        """Return the first reason why this host could not keep the guest's replica or start the guest, or None. With
+        `strict`, an inconclusive test counts as a reason. May block. Also logs, once, a lack of space for spill files.
         """
         results = self.results(guest)
         for each in results:
@@ -366,14 +368,16 @@ class ReadinessCheck:
         return first_refusal(results) or next(problems, None)
 
     def problem_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Problem | None:
-        """Apply only the readiness rules that cannot block, and return the first refusal, or None."""
+        """Return the first reason why this host could not be the guest's standby, or None. Skips the tests that could
+        block the calling thread, and those of free capacity if the guest is `admitted` here already.
+        """
         return first_refusal(self.results_without_blocking(guest, admitted=admitted))
 
     def results_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Iterator[CheckResult]:
-        """Return the results of the readiness rules that need neither a file system nor another process.
+        """Test whether this host could be the guest's standby, without using a file system or another process.
 
-        `admitted`: the guest has a replica here or has failed over, so also skip those on the host's capacity. Its
-        primary must be able to reconnect, or be refused for its term, however little memory is left.
+        `admitted`: the guest has a replica here or has failed over, so skip the tests of free capacity too. Its primary
+        must be able to reconnect, or be refused for its term, however little memory is left.
         """
         facts = self._configured(guest, resolve=False)
         if not admitted:
@@ -394,9 +398,9 @@ class ReadinessCheck:
     def secondary_vm_shortage(self, guests: Sequence[DomainInfo], replica_bytes: int) -> str | None:
         """Return why the secondary VMs of `guests` do not fit beside replicas of `replica_bytes`; None: they do.
 
-        The memory use of running VMs varies between two rollbacks, so this compares their maximum with the host's total
-        memory, and not with its free memory. On Xen, COLO moves the checkpoints to dom0, where nothing was reserved for
-        them. There the limit is the most memory that dom0 has had available, at the start or at a later shortage.
+        The VMs' memory use varies, so their maximum is compared with a fixed limit instead of the free memory: the
+        host's total memory less the replicas. On Xen, where COLO keeps the checkpoints in dom0, the limit is the most
+        memory that was ever found available in dom0.
         """
         needed = sum(_secondary_vm_memory(guest, self._options) for guest in guests)
         in_dom0 = any(guest.host.is_machine for guest in guests)
@@ -424,7 +428,9 @@ class ReadinessCheck:
         return shortage(reclaimed(guest, facts)), reclaimable(guest, facts) if shortage(facts) else []
 
     def _configured(self, guest: DomainInfo, *, resolve: bool) -> HostFacts:
-        """Return the facts that follow from the options. `resolve`: see Hypervisor.require_allowed()."""
+        """Return the facts about this host that follow from its options, such as whether they allow the guest's
+        settings. `resolve`: also check the targets of the guest's paths, which may block on a file system.
+        """
         is_guests_host = guest.host.is_machine and is_this_boot(guest.host.boot_id)
         facts = HostFacts(self._options, self._hypervisor.name, self._memory_total, is_guests_host)
         facts = replace(facts, other_cpus=self._other_cpus)

@@ -165,8 +165,9 @@ class EpochReceiver:
             self._reply(self.assembler.query(epoch, part))
 
     def request_space(self) -> ev.OutOfSpace | ev.MemoryUnavailable | None:
-        """Return the event that makes the state machine drop the replica, if a part is blocked for lack of memory. Call
-        this only after a message of the primary, whose guest is then alive. Then call retry_blocked().
+        """If a part cannot be admitted for lack of memory, return an event that makes the state machine drop the
+        replica; otherwise None. Call this only after a message has shown that the primary is alive, and then call
+        retry_blocked().
         """
         if self._blocked is None or self._is_blocked_by_disks:
             return None
@@ -223,7 +224,7 @@ class EpochReceiver:
 
     def _yield_pages(self, now_ns: int) -> None:
         """Drop the pages of parts that are obsolete or wait for hung storage, if other guests wait for their memory.
-        Such a part is rejected only once the storage responds, so the primary does not resend it in vain.
+        The primary is made to resend such a part only once the storage responds.
         """
         since_ns = self.waiting_since_ns
         is_stalled = since_ns is not None and now_ns - since_ns >= io_stall.CLIENT_WAIT * 1e9
@@ -270,7 +271,7 @@ class EpochReceiver:
         return result
 
     def commit_acked(self) -> None:
-        """Commit the epochs whose Commit instruction an internal error has prevented."""
+        """Commit the acked epochs that are still uncommitted because an internal error has stopped the driver."""
         for epoch in self._machine.pending:
             if part := self._final.pop(epoch, None):
                 self._jobs.submit(self._commit, part)
@@ -279,14 +280,16 @@ class EpochReceiver:
         self._jobs.submit(self._worker.invalidate_epoch)
 
     def drop(self, *, retain: bool, ended: EndReason | None = None) -> None:
-        """Drop the replica. For the arguments, see ev.DropReplica."""
+        """Discard the received parts, and start a job that drops the replica. `retain`: keep its pages for the next
+        full sync. `ended`: how the guest has shut down, if all of its last disk writes have arrived.
+        """
         self._discard()
         self.has_pages &= retain
         self._jobs.submit(self._worker.drop, retain=retain, ended=ended)
 
     def flush_disks(self, session: int) -> None:
-        """Close the disks of a guest that has ended, report DisksFlushed, and then free its memory. This follows
-        drop(). The memory comes last, because the primary would time out while it is freed.
+        """After drop() for a guest that has ended, flush and close its volumes, report DisksFlushed, and free its
+        memory. The memory comes last, because the primary would time out while it is freed.
         """
         self._jobs.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()))
         self._jobs.submit(self._worker.free)
@@ -385,11 +388,11 @@ class EpochReceiver:
         return isinstance(error, JournalFullError | NoSpaceError)
 
     def _awaits(self, session: int, part: Part) -> bool:
-        """Return whether this part is still the current one, and the session's frames are accepted."""
+        """Return whether `part` is the one that the current `session` has to ack next, and epochs are accepted."""
         return self._machine.accepts_epochs and self._assembler_of(session, part) is not None
 
     def _assembler_of(self, session: int, part: Part) -> EpochAssembler | None:
-        """Return the session's assembler if this part is still its current one."""
+        """Return the assembler if `session` is the current one and has not advanced beyond `part`; otherwise None."""
         assembler = self.assembler if session == self._machine.session.number else None
         return assembler if assembler and assembler.current == (part.epoch, part.number) else None
 

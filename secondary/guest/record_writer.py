@@ -55,7 +55,7 @@ class RecordWriter(OwnershipStore):
 
 
 def store_mode(records: OwnershipStore, hello: Hello) -> None:
-    """Store the primary's new mode, which the guest keeps if it moves to this host. Errors are logged."""
+    """Store the mode in `hello`, Remus or COLO, so that the guest keeps it if it moves here. Errors are logged."""
     try:
         records.update(hello.info.uuid, lambda record: record.with_peer_mode(colo=hello.colo))
     except StateError as error:

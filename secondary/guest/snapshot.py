@@ -35,8 +35,8 @@ class ReplicaSnapshot:
     pages: int  # that were populated at attach()
 
     def __init__(self, limit: int) -> None:
-        """Create an unattached snapshot. It buffers at most `limit` bytes of pages for the last round of copy(), and as
-        many bytes of overwritten disk sectors.
+        """Create a snapshot that is not attached to a replica yet. It may buffer `limit` bytes of memory pages, and
+        another `limit` bytes of disk sectors that later epochs overwrite.
         """
         self.ended = ""  # why it can no longer be read, as a sentence
         self.disks: DiskSnapshot | None = None  # None: the guest has none
@@ -79,9 +79,9 @@ class ReplicaSnapshot:
 
     def copy(self, write: Callable[[Sequence[int], bytes], None]) -> EpochState:
         """Pass all of the replica's pages to `write(pfns, data)`, and then, in rounds, the pages that commits have
-        changed meanwhile. Return the epoch that the written pages and `disks` then have.
+        changed meanwhile. Return the epoch to which the written pages, and the disk snapshot `self.disks`, belong.
 
-        Raises what `write` raises. Raises StateError if the snapshot has `ended`, or the replica has `damage`.
+        Raises what `write` raises. Raises StateError if the snapshot has ended, or a page of the replica is corrupt.
         """
         replica = self._replica
         assert replica is not None, "wait_attached() has returned"

@@ -79,7 +79,7 @@ class GuestReporter:
         return reason and self.named(reason)
 
     def named(self, problem: Problem) -> Problem:
-        """Return `problem` with the guest's name filled into its commands. The state machine does not have the name."""
+        """Return `problem` with the guest's name filled into the commands that it suggests to the operator."""
         return problem.for_guest(self.name or self.uuid)
 
     def status(
@@ -92,7 +92,7 @@ class GuestReporter:
         fence_problem: Problem | None = None,
         secondary_vm: SecondaryVmStatus | None = None,
     ) -> ReplicaStatus:
-        """Return the guest's status without its measurements. `now` is by the driver's clock."""
+        """Build the guest's status, without what add_measurements() adds. `now`: ns on the driver's clock."""
         machine, info = self._machine, hello.info if hello else None
         state = machine.state
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
@@ -149,7 +149,7 @@ class GuestReporter:
         )
 
     def reduced_status(self, error: Problem) -> ReplicaStatus:
-        """Return a minimal status, enough for the agent and `failover --force`, after an `error` in the full one."""
+        """Return a minimal status, enough for the agent and `failover --force`, after status() failed with `error`."""
         machine = self._machine
         return ReplicaStatus(
             uuid=self.uuid,

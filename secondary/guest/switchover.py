@@ -20,10 +20,11 @@ if TYPE_CHECKING:
 def reply_from_record(
     records: OwnershipStore, record: Ownership, term: int, *, guest_here: bool | None
 ) -> messages.HandoverReply | None:
-    """Return the reply to a HANDOVER of `term` according to the ownership record, if any.
+    """Return the reply to a HANDOVER of `term` according to the ownership record. Return None in a cluster, where etcd
+    shows the result. `guest_here`: the guest runs on this host; None: unknown.
 
-    The records are synced before a reply of DECLINED. An earlier process may have relinquished the guest without a
-    sync, and a power failure would then make this host the owner again. If the sync fails, the reply is PENDING.
+    Before a reply of DECLINED, the records are synced, so that a power failure cannot make this host the owner again
+    after it has relinquished the guest. If the sync fails, the reply is PENDING.
     """
     reply = handover.from_record(record, term, guest_here=guest_here)
     if reply and reply.outcome is messages.HandoverOutcome.DECLINED:
@@ -43,12 +44,14 @@ class SwitchoverResponder:
         self._waiting: tuple[Peer, Header] | None = None  # the last HANDOVER, while its outcome is pending
 
     def on_handover(self, peer: Peer, header: Header) -> bool:
-        """Reply to a HANDOVER, now and at each report(). Return False if the ownership record has to decide."""
+        """Reply to a HANDOVER with the switchover's outcome, now and at each later report(). Return False if the state
+        machine has no outcome, so that the caller has to reply from the ownership record.
+        """
         self._waiting = peer, header
         return self.report()
 
     def report(self) -> bool:
-        """Send the current outcome to a primary that waits for it, and return whether there was one to send."""
+        """Send a switchover's outcome so far to the primary that has sent HANDOVER. Return whether one was sent."""
         if self._waiting is None:
             return False
         peer, header = self._waiting

@@ -72,7 +72,7 @@ OpenResult = DisksUnusable | ContextRejected | MemoryUnavailable | ContentReques
 
 @dataclass(frozen=True, slots=True)
 class GuestDescription:
-    """A session's description of its guest. A domain is built from the description that came with its epoch."""
+    """A guest's description from one session's HELLO. A replica is started with that of the session that sent it."""
 
     info: DomainInfo
     static_records: bytes
@@ -168,12 +168,11 @@ class ReplicaWorker:
     # ------------------------------------------------------------ jobs
 
     def start_session(self, hello: Hello, address: str, *, has_image: bool = False) -> OpenResult:
-        """Start a session with the primary at `address`, and return the result of open_disks(). The session's digest
-        key applies immediately. Its description of the guest applies once the replica has no epoch of an earlier
-        session.
+        """Start a session with the primary at `address`, and return the result of open_disks(). The digest key in
+        `hello` applies immediately, but its description of the guest only once no earlier session's epoch is left.
 
-        `has_image`: as in HELLO_ACK. Only if it is set may the replica start with retained pages, because the primary
-        would otherwise not remove those that the guest no longer has.
+        `has_image`: HELLO_ACK reports that this host has pages of the guest. Only then may a new replica start with
+        retained memory, because the primary would otherwise not remove the pages that the guest no longer has.
         """
         self._detach_snapshot()
         self._session, self._memory_lost, self._has_image = hello.session, None, has_image
@@ -184,7 +183,7 @@ class ReplicaWorker:
         return self.open_disks(hello, address, {})
 
     def _prepare_replica(self, info: DomainInfo) -> None:
-        """Prepare the replica of an earlier session for this guest's epochs, or close it."""
+        """Discard an earlier session's pre-copy pages, and close its replica if the guest's number of pfns differs."""
         if self._replica is not None:
             self._replica.discard_precopy()
             self._replica.max_pages = info.max_pages
@@ -313,7 +312,7 @@ class ReplicaWorker:
         return replica.epoch if replica is not None and replica.is_complete and self._intact else None
 
     def _describe(self, description: GuestDescription | None) -> None:
-        """Record the description of the replica's epoch, and pass it to the restorer."""
+        """Store the guest's `description` for the committed epoch, and pass it to the restorer, which starts guests."""
         if description is not None and description != self._committed:
             self._committed = description
             self._restorer.set_guest(description.info, description.static_records)
@@ -381,7 +380,9 @@ class ReplicaWorker:
             self._replica.invalidate_epoch()
 
     def drop(self, *, retain: bool, ended: EndReason | None = None) -> None:
-        """Drop the replica. For the arguments, see events.DropReplica. With `ended`, call free() afterwards."""
+        """Drop the replica, and close the volumes. `retain`: keep its pages for the next full sync. `ended`: how the
+        guest has shut down, if all of its last disk writes have arrived; the caller then has to call free().
+        """
         self._detach_snapshot()
         self._close_vm()
         problem = self.close_disks(ended)  # first, because the engine may be waiting for this
@@ -425,8 +426,8 @@ class ReplicaWorker:
         return None
 
     def flush_disks(self, *, merged: bool = False) -> Problem | None:
-        """Sync every committed write to the volumes, before a failover stores its claim. `merged`: they include those
-        of the secondary VM.
+        """Sync every committed write to the volumes, before a failover stores its claim. Return the problem, or None on
+        success. `merged`: the secondary VM's disk overlay has been merged into the volumes.
         """
         try:
             self.disks.sync_for_failover(self._replica.epoch if self._replica else None, merged=merged)
@@ -452,7 +453,9 @@ class ReplicaWorker:
         return self.flush_disks(merged=True)
 
     def start(self, term: int, *, secondary_vm: bool = False, may_boot: bool = True) -> GuestStarted | StartFailed:
-        """Start the guest in the failover's `term`. For the last two arguments, see events.StartGuest."""
+        """Start the guest in the failover's `term`: from the last checkpoint, or with `secondary_vm` by promoting that
+        VM. `may_boot`: if that VM has ended, boot the guest from its disks.
+        """
         self._detach_snapshot()
         self._restorer.cancel_context_check()  # of a session that has not completed an epoch
         try:

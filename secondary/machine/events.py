@@ -164,7 +164,7 @@ class DisksUnusable(SessionEvent):
 
 @dataclass(frozen=True, slots=True)
 class ContextRejected(SessionEvent):
-    """The hypervisor of this host has rejected the guest's state in an earlier session, so a failover would fail."""
+    """The local hypervisor has rejected the guest's saved state in an earlier session, so a failover would fail."""
 
     text: str
 
@@ -342,7 +342,7 @@ SecondaryEvent = (
 
 @dataclass(frozen=True, slots=True)
 class BeginSession:
-    """Start this session. Discard the previous one's partial epoch, but still commit its acked epochs."""
+    """Start `session`. Discard the previous session's partial epoch, but still commit its acked epochs."""
 
     session: int
     request: tuple[Peer, Hello] | None = field(default=None, compare=False, repr=False)  # of its HelloReceived
@@ -436,7 +436,7 @@ class DropReplica:
 
 @dataclass(frozen=True, slots=True)
 class FlushDisks:
-    """Write the last writes of a guest that has ended to its volumes. Follows each DropReplica with `ended`."""
+    """Flush the final disk writes of a guest that has shut down to its volumes. Follows DropReplica with `ended`."""
 
     session: int
 

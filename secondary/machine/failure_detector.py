@@ -52,7 +52,7 @@ class FailureDetector:
         self._timed_out = False
 
     def on_heartbeat(self, count: int, sent_ns: int) -> None:
-        """Measure the peer's heartbeat interval, and extend the timeout if the interval is long."""
+        """Measure the primary's heartbeat interval, and keep the timeout at least HEARTBEATS_MISSED intervals long."""
         if self._heartbeat is not None and count > self._heartbeat[0]:
             self._intervals.append((sent_ns - self._heartbeat[1]) // (count - self._heartbeat[0]))
             median = sorted(self._intervals)[len(self._intervals) // 2]  # a late heartbeat makes the next seem early
@@ -70,7 +70,7 @@ class FailureDetector:
         return self._min_timeout_ns > before_ns
 
     def on_progress(self, progress: int, phase: int, now_ns: int) -> None:
-        """Record the position of the peer's epoch loop, from a heartbeat."""
+        """Record the `progress` counter and `phase` from a heartbeat. A change shows that the primary is not stuck."""
         if (progress, phase) != self._progress:
             self._progress = (progress, phase)
             self._progress_ns = now_ns

@@ -14,8 +14,8 @@ from checkpointd.wire.messages import HandoverOutcome, HandoverReply
 
 
 def from_machine(machine: MachineState, term: int, epoch: int) -> HandoverReply | None:
-    """Return the reply to the handover of `epoch` in `term`, according to the state machine. Return None if the machine
-    is muted, or has not started the guest from that epoch and cannot. Then from_record() decides.
+    """Return the reply to a HANDOVER of `epoch` in `term`: RUNNING once the guest was started here, or PENDING while it
+    may still be. Otherwise, or if the arbiter forbids messages, return None; from_record() then decides.
     """
     if machine.muted:
         return None
@@ -27,7 +27,7 @@ def from_machine(machine: MachineState, term: int, epoch: int) -> HandoverReply 
 
 
 def from_record(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply | None:
-    """Return the reply to a HANDOVER of `term` according to the ownership record, for a secondary that has no replica
-    of the handover's epoch. See StandbyArbiter.handover_reply().
+    """Return the reply to a HANDOVER of `term` according to the ownership record, when this host has no replica of its
+    epoch. In a cluster there is no reply. `guest_here`: the guest runs on this host; None: unknown.
     """
     return arbiter_of(record).handover_reply(record, term, guest_here=guest_here)

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 
 def is_split_brain(machine: MachineState, hello: HelloReceived) -> bool:
-    """Return whether the HELLO's guest would displace a replica, a session or a running guest on this host from which
-    it does not descend. The volumes are checked later, because that needs I/O (guest/overwrite_check.py).
+    """Return whether the copy of the guest that a HELLO describes does not descend from the replica, session or running
+    guest that it would replace on this host. The volumes are checked later (guest/overwrite_check.py).
     """
     return hello.split_brain is not None and (machine.has_replica or hello.guest_here)
 
@@ -79,9 +79,9 @@ def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
 
 
 def supervisor_refusal(machine: MachineState, session: int, is_running: Callable[[], bool]) -> messages.Refused | None:
-    """Return the REFUSED message for a primary's supervisor that has no session here, if the guest has failed over to
-    this host. Return None if it has not, if the machine is muted, or if the guest has since left this host and the
-    supervisor belongs to a later engine.
+    """Return the REFUSED message that reports a failover to the old primary's supervisor. Return None if the guest has
+    not failed over to this host, or the arbiter forbids messages. Also return None if the guest has since left this
+    host (`is_running` returns False), and the supervisor's `session` is not the one that failed over.
     """
     later_engine = machine.state in PROMOTED and machine.session.number != session
     if machine.muted or not machine.failed_over or (later_engine and not is_running()):
@@ -98,7 +98,7 @@ def already_protected(hello: HelloReceived) -> Problem:
 
 
 def failed_over(machine: MachineState) -> Problem:
-    """Return the refusal for the old primary once its guest has been fenced."""
+    """Return the problem with which the old primary is refused because a failover has fenced its guest."""
     check = "Run `checkpointd status` on the secondary before you start or stop the guest."
     if machine.state not in PROMOTED:
         return Problem("active", "The secondary has fenced the old guest and has not started the new one yet.", check)

@@ -260,7 +260,7 @@ class SecondaryMachine(MachineState):
         self._out += [each for each in instructions if not isinstance(each, ev.Reply)] if self.muted else instructions
 
     def _reply(self, reply: ev.SendHelloAck | ev.SendResyncRequest) -> None:
-        """Send a reply, or delay it until SessionOpened."""
+        """Send a reply to the primary. While a new session's disks are being opened, send it only after that."""
         if self.session.delayed_replies is None:
             self._emit(reply)
         else:
@@ -282,7 +282,7 @@ class SecondaryMachine(MachineState):
             self.failure = self.retry_ns = None
 
     def _defer(self, event: ev.SecondaryEvent) -> None:
-        """Keep an event for _replay_deferred(). It replaces an earlier one of its type, except for PartComplete."""
+        """Postpone an event until _replay_deferred(). Only the latest of each type is kept, but every PartComplete."""
         if not isinstance(event, ev.PartComplete):
             self.deferred = [each for each in self.deferred if type(each) is not type(event)]
         self.deferred.append(event)
@@ -367,7 +367,7 @@ class SecondaryMachine(MachineState):
         self._reply(ev.SendHelloAck(hello.session, session.acked, session.replica_epoch))
 
     def _on_term_adopted(self, term: int) -> None:
-        """Enter a HELLO's later term, now stored, and drop the obsolete replica: the guest has run elsewhere."""
+        """Switch to the later `term` of a HELLO, now that it is stored, and drop the replica, which is obsolete."""
         self.term = term
         self.session.first_epoch = 0
         if self.failed_over:
@@ -380,7 +380,7 @@ class SecondaryMachine(MachineState):
             self.deferred = hellos
 
     def _refuse_term(self, problem: Problem) -> None:
-        """Refuse the engine whose term could not be stored."""
+        """Refuse the waiting HELLOs and raise an alarm, because `problem` has prevented storing their later term."""
         for hello in [each for each in self.deferred if isinstance(each, ev.HelloReceived)]:
             self.deferred.remove(hello)
             self._refuse(hello.session, replace(problem, code="state"))
@@ -406,7 +406,7 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Commit(part.epoch, write_ahead=part.needs_journal))
 
     def _send_ack(self) -> None:
-        """Send the last epoch's pending ack, if its journal write and any required up-to-date flag are durable."""
+        """Send the last epoch's ack once its disk writes are durable, and the up-to-date flag is set if required."""
         session = self.session
         if session.unsent_ack is None or session.awaits_journal or self.is_past_claim:
             return
@@ -419,7 +419,7 @@ class SecondaryMachine(MachineState):
         self._emit(ev.Alarm(problem))
 
     def _awaits_commit(self, epoch: int, *, failed: bool) -> bool:
-        """Return whether the result of the commit of `epoch` has to be handled. `failed`: it or its audit failed."""
+        """Return whether the commit of `epoch` is still awaited. An abandoned one counts only if it has `failed`."""
         old_guest_stopped = self.state in STARTING or (self.claim is not None and self.claim.proof != "")
         return epoch in self.pending or (failed and epoch in self.session.abandoned and not old_guest_stopped)
 
@@ -463,7 +463,7 @@ class SecondaryMachine(MachineState):
     def _invalidate(
         self, reason: Problem, *, retain: bool = False, ended: EndReason | None = None, has_last_writes: bool = False
     ) -> None:
-        """Drop the replica, so that it is never promoted. For the options, see ev.DropReplica and SessionState."""
+        """Drop the replica, so that it is never promoted. `retain` and `ended` are those of ev.DropReplica."""
         self._report(a.ReplicaDropped())
         self.override = None
         self._suspend_epochs()
@@ -530,7 +530,7 @@ class SecondaryMachine(MachineState):
             self._on_disks_unusable(ev.DisksUnusable(event.session, event.text, temporary=True))
 
     def _on_session_end(self, event: ev.InvalidateReceived | ev.EndReceived) -> None:
-        """Handle INVALIDATE or END: drop the replica and confirm, unless it may be the only copy of the guest."""
+        """Handle INVALIDATE or END: drop the replica and confirm that, unless a failover may still need the replica."""
         if self.is_past_claim:
             self._on_message(event.session)
             return
@@ -616,7 +616,7 @@ class SecondaryMachine(MachineState):
             self._emit(ev.SendHeartbeatAck(event.count, event.sent_ns))
 
     def _on_contact(self, *, new_engine: bool) -> None:
-        """Record that the primary's host is up: cancel an override before its claim, and notify a holding arbiter."""
+        """Handle a sign of life: cancel a `failover --force` before its claim, and notify the arbiter during a hold."""
         if not self.has_claimed:
             self.override = None
         if self.held:
@@ -632,7 +632,7 @@ class SecondaryMachine(MachineState):
         self._on_primary_returned(sent_replica=sent_replica)
 
     def _on_primary_returned(self, *, sent_replica: bool) -> None:
-        """Handle the primary's return: outside a hold, cancel the failover, and resync if the replica is suspect."""
+        """Cancel a failover, except in a hold, because the primary is back. Resync if the replica may be corrupt."""
         self.peer.engine_reported_lost, self.override = False, None
         self._report(a.EngineAlive(sent_replica))
         if self.held:
@@ -696,8 +696,8 @@ class SecondaryMachine(MachineState):
         self._emit(ev.SendSwitchoverReply(problem or self.fitness.failure or event.apply_lag))
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
-        """Handle a HANDOVER: record that the old guest is paused, so that the arbiter orders the claim. After a yield
-        the guest has run beyond the last acked epoch, so a secondary VM remains the copy to promote.
+        """Handle a HANDOVER: record that the old guest is paused, so that the arbiter orders a claim. If the replica
+        may be corrupt or outdated, drop it instead. After a failed start, report the switchover as failed.
         """
         if self.held or self.writing or self.state in (SecondaryState.CLAIMED, SecondaryState.PROMOTING, *PROMOTED):
             return  # the primary repeats its message
@@ -759,7 +759,7 @@ class SecondaryMachine(MachineState):
         self._replay_deferred()  # which refuses it
 
     def _store_claim(self) -> None:
-        """Store the claim. If the replica has a defect by now, wait for an operator's override."""
+        """Store the claim. If the replica may by now be corrupt or outdated, wait for `failover --force` instead."""
         if (defect := self.defect) and not self.overridden:
             self._fail(defect, retry_ns=None)
             return
@@ -843,7 +843,7 @@ class SecondaryMachine(MachineState):
         self._replay_deferred()
 
     def _on_cancelled(self, record: Ownership) -> None:
-        """Drop the replica if the promotion is cancelled, or its claim was never stored."""
+        """Drop the replica after a failed switchover, if `record` shows a cancelled promotion or no stored claim."""
         if record.is_promotion_cancelled or (record.copy is Copy.STALE and not record.has_claim):
             assert self.failure is not None, "only a failed switchover is cancelled"
             reason = problems.relinquished(self.failure)
@@ -852,7 +852,7 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Alarm(reason))
 
     def _obey(self, record: Ownership) -> None:
-        """Apply a stored record. A new term starts the guest if the claim has won, and otherwise drops the replica."""
+        """Act on a stored ownership record. In a new term, start the guest if the claim won, or drop the replica."""
         if record.term == self.term:
             self.record = record
             if record.is_promotion_cancelled and self.state in STARTING:

@@ -156,7 +156,7 @@ def secondary_vm_lost(epoch: int | None, cause: str, *, boots: bool = False) -> 
 
 
 def checkpoint_outdated(lost: Problem) -> Problem:
-    """Return why a failover waits for an operator: the secondary VM is `lost`, and the checkpoint is outdated."""
+    """Return why a failover needs an operator: the secondary VM is `lost`, and the checkpoint lacks its changes."""
     return Problem(
         lost.code,
         lost.message,

@@ -26,14 +26,14 @@ def is_replica_current(failed: MachineState, record: Ownership, hello: Hello, in
 
 
 def may_be_failing_over(failed: MachineState) -> bool:
-    """Return whether a job of this machine may still fence, claim or start the guest."""
+    """Return whether a job that the `failed` state machine has started may still fence, claim or start the guest."""
     return failed.held or failed.muted or failed.has_claimed or failed.writing is not None
 
 
 def may_report_no_replica(record: Ownership, key: str, hello: Hello) -> bool:
     """Return whether the primary with the public `key` may be informed that the replica is dropped, which lets it
-    release its output. That requires that no fence, claim or promotion has begun in its term. It is never allowed in a
-    cluster: the disks here may count as up to date, so the owner has to time out and begin another term.
+    release its output. In a pair, it may unless a fence, claim or promotion has begun in its term. In a cluster, it
+    never may, because the guest could still be booted from this host's disks, which would then be outdated.
     """
     if arbiter_of(record).boots_from_disks:
         return False

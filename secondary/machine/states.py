@@ -84,12 +84,12 @@ class SessionState:
 
     @property
     def dropped_epoch(self) -> int | None:
-        """The last acked epoch (0: none) while there is no replica, otherwise None. See HeartbeatAck.dropped_epoch."""
+        """The last acked epoch (0: none) if this host has no replica, otherwise None. HEARTBEAT_ACK reports it."""
         return self.acked if self.replica_epoch is None else None
 
     @property
     def copy(self) -> str:
-        """What a failover starts the guest from: see ReplicaStatus.copy_to_promote."""
+        """What a failover would start the guest from: "checkpoint", "secondary-vm", or the "disks" of an ended VM."""
         return "disks" if self.boots else "secondary-vm" if self.output_acked else "checkpoint"
 
     @property
@@ -99,11 +99,13 @@ class SessionState:
 
     @property
     def outdated(self) -> Problem | None:
-        """Why no copy here reflects all released output: the secondary VM has ended, and has left no disks."""
+        """Why the checkpoint is older than released output: the secondary VM has ended, and has left no disks to boot
+        from. None if that has not happened.
+        """
         return None if self.boots else self.vm_lost
 
     def supersede_vm(self) -> None:
-        """Record that no released output depends on the secondary VM any more."""
+        """Record that a failover no longer needs the secondary VM or its disks, as after the ack of a later epoch."""
         self.output_acked, self.vm_lost, self.boots = False, None, False
 
     def clear_replica(self) -> None:
@@ -175,8 +177,8 @@ class MachineState:
 
     @property
     def defect(self) -> Problem | None:
-        """The replica's most serious defect, or else the expiry of a forced claim's override; None if neither applies.
-        The problem includes advice for the operator.
+        """Why only an operator may promote the replica, with advice: it may be corrupt, it is outdated, or the
+        `failover --force` that began the claim is no longer in effect. None if none of these applies.
         """
         if self.suspect:
             return problems.replica_suspect(self.session.replica_epoch, self.suspect)
@@ -228,7 +230,7 @@ class MachineState:
 
     @property
     def resumes_failover(self) -> bool:
-        """Whether the guest has to start without a replica in this process, as after the death of an earlier one."""
+        """Whether this process has to complete an earlier one's failover, and so start the guest without a replica."""
         return self.state in STARTING and self.committed is None
 
     @property
@@ -241,7 +243,7 @@ class MachineState:
 
     @property
     def promotes_vm(self) -> bool:
-        """Whether the copy to promote is the secondary VM. See SessionState.copy."""
+        """Whether a failover would promote the secondary VM instead of the last checkpoint."""
         return self.session.output_acked and self.state not in PROMOTED
 
     @property
@@ -331,8 +333,8 @@ class MachineState:
         return self.arbiter.needs_fence and self.committed is not None and at_risk
 
     def may_exit(self, *, timed_out: bool) -> bool:
-        """Return whether this guest allows the process to exit. After a requested invalidation, the process stays until
-        INVALIDATED is known to have arrived, or the primary has `timed_out`.
+        """Return whether this guest allows the daemon to exit: no failover or primary needs its replica. If the daemon
+        has requested an invalidation, the primary must also have received the confirmation, or have `timed_out`.
         """
         requested = self.state is SecondaryState.INVALIDATED and self.exit.next_request_ns > 0
         unconfirmed = requested and not (self.exit.primary_reconnected or timed_out)

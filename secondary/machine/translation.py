@@ -19,7 +19,7 @@ def contact_event(message: messages.Message, session: int, now_ns: int) -> ev.Me
 
 
 def to_event(message: messages.Message, session: int) -> ev.SecondaryEvent | None:
-    """Return the event that follows MessageReceived, if the message has one."""
+    """Return the event for a HEARTBEAT, QUERY, INVALIDATE or END of `session`, and None for any other message."""
     match message:
         case messages.Heartbeat():
             return ev.HeartbeatReceived(session, message.count, message.sent_ns)

@@ -24,7 +24,9 @@ class _Flag(Enum):
 
 
 class UpToDateFlag:
-    """Tracks the up-to-date flag of one term, and withholds replies to the primary while it is being cleared."""
+    """Tracks one term's up-to-date flag, which lets a cluster boot the guest from this host's disks. While the flag is
+    being cleared, replies to the primary are withheld, because they could let it release output.
+    """
 
     def __init__(self, *, is_set: bool = False) -> None:
         self._flag = _Flag.SET if is_set else _Flag.CLEAR
@@ -36,19 +38,19 @@ class UpToDateFlag:
         return self._flag is not _Flag.CLEAR
 
     def set(self) -> bool:
-        """Request that the flag be set, and return whether it is."""
+        """Request that the up-to-date flag be set, and return whether it is set on stable storage already."""
         if self._flag is _Flag.CLEAR:
             self._flag = _Flag.SETTING
         return self._flag is _Flag.SET
 
     def clear(self) -> None:
-        """Request that the flag be cleared, because the owner may continue without this host."""
+        """Request that the up-to-date flag be cleared, because the owner may continue without this host."""
         if self.may_be_set:
             self._flag = _Flag.CLEARING
 
     def next_write(self, term: int, epoch: int) -> SetUpToDate | None:
-        """Return the record write that sets or clears the flag, or None if none is due. Call this only while no other
-        write is in progress. `epoch` is the replica's epoch.
+        """Return the write of the ownership record that sets or clears the up-to-date flag, or None if none is due.
+        Call this only while no other write is in progress. `epoch` is the replica's epoch.
         """
         if self.retry_ns is not None or self._flag in (_Flag.CLEAR, _Flag.SET):
             return None
@@ -61,12 +63,12 @@ class UpToDateFlag:
             self._flag = _Flag.CLEAR
 
     def discard_replies(self) -> None:
-        """Drop the withheld replies, because their session has ended."""
+        """Drop the replies to the primary that filter() has withheld, because their session has ended."""
         self._withheld.clear()
 
     def filter(self, steps: list[ev.Instruction]) -> list[ev.Instruction]:
-        """Return the instructions to execute now. While the flag is being cleared, all replies are withheld, and only
-        the last of each type is sent afterwards. If that takes long, the owner times out and begins another term.
+        """Return the instructions to execute now: `steps`, without replies to the primary while the up-to-date flag is
+        being cleared. Once it is clear, the last withheld reply of each type is returned ahead of `steps`.
         """
         if self._flag is not _Flag.CLEARING:
             withheld, self._withheld = [*self._withheld.values()], {}

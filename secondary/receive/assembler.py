@@ -37,7 +37,9 @@ class PartBuffer:
         self._limit = budget.limit
 
     def keep(self, sequence: int, section: Section[Any], payload: BytesLike, *, urgent: bool) -> None:
-        """Store a verified frame. Without memory, drop it and set `starved`. Raises FrameError."""
+        """Store a verified frame of this part. If no memory can be reserved, drop the frame and set `starved`.
+        `urgent`: the guest has a replica, which gives it precedence. Raises FrameError.
+        """
         if self.end and sequence >= self.end.frames:
             raise FrameError("sequence", f"is {sequence} of {self.end.frames} frames")
         size = self._size + len(payload) + FRAME_OVERHEAD
@@ -58,15 +60,15 @@ class PartBuffer:
         self.end = end
 
     def claim_rest(self, *, urgent: bool) -> bool:
-        """Reserve memory for the entire part, whose frames were dropped for lack of it. Return False if it must
-        wait.
+        """Reserve memory for the entire part, after some of its frames were dropped for lack of memory. Return whether
+        that has succeeded.
         """
         assert self.end is not None, "its length is known"
         self.starved = not self.memory.claim(_size(self.end), urgent=urgent)
         return not self.starved
 
     def defer(self) -> None:
-        """Drop all frames if that frees memory for other parts. The primary sends the frames again."""
+        """Drop this part's frames if they use memory that all guests share. The primary sends them again later."""
         if self.memory.is_charged:
             self._clear()
             self.memory.resize(0)
@@ -162,10 +164,10 @@ class EpochAssembler:
         return self._current.epoch, self._current.number
 
     def frame(self, header: Header, payload: BytesLike) -> Part | Missing | Ack | None:
-        """Process one bulk frame of this session and term.
+        """Verify one bulk frame of this session and term, and add it to its part.
 
-        Return the Part that it completes, or a reply: Missing after a PART_END with gaps, Ack for a part whose ack was
-        lost. Raises FrameError; the caller then calls restart_part().
+        Return the Part if that is now complete. Otherwise return None or a reply for the primary: Missing if frames are
+        missing or lack memory, or Ack if the part's ack was lost. Raises FrameError; then call restart_part().
         """
         at = header.epoch, header.part
         ends = header.kind is Kind.PART_END
@@ -195,12 +197,11 @@ class EpochAssembler:
         return self._completed() if ends else buffer.join()
 
     def query(self, epoch: int, part: int) -> Missing | Ack | None:
-        """Return the reply to QUERY: the part's missing frames, or its ack. Return None if the part is waiting without
-        progress.
+        """Return the reply to the primary's QUERY about a part: its missing frames, or its ack.
 
-        A Missing without ranges means that the part is deferred. It restarts the primary's timeouts, including those
-        that end a throttle and backpressure. So it is returned only if the work for which the part waits has advanced
-        since the last query.
+        If the part waits for memory or for its admission, the reply is a Missing without ranges, which restarts the
+        primary's timeouts. If the awaited work has not advanced since the last query, return None instead, so that
+        those timeouts can expire.
         """
         buffer, budget, deferred = self._current, self._budget, Missing(epoch, part, ())
         advanced, others_advanced = budget.steps != self._steps, budget.shared_steps != self._shared_steps
@@ -219,8 +220,8 @@ class EpochAssembler:
         return Missing(epoch, part, buffer.gaps())
 
     def tick(self) -> Missing | None:
-        """Retry the reservation of a part that lacks memory, and return the request for its frames if that succeeds. If
-        other guests wait for memory, drop the frames of a part that has arrived ahead of its turn.
+        """Retry the memory reservation of the current part. If it now succeeds, return the request to resend its
+        dropped frames. If other guests wait for memory, also drop any frames of the next part that have arrived early.
         """
         if (early := self._next) and early.memory.is_wanted and (early.starved or early.memory.is_charged):
             early.starved = True
@@ -255,8 +256,8 @@ class EpochAssembler:
         self._begin(*self.current)
 
     def yield_memory(self) -> None:
-        """Drop an unreachable primary's partial part, but only if others wait for memory. Otherwise a slow host would
-        never complete a part.
+        """Drop the incomplete current part if other guests wait for memory. Call this while the primary is unreachable.
+        The part is otherwise kept, or a slow host would never complete one.
         """
         if not self._current.complete and self._current.memory.is_wanted:
             self.restart_part()

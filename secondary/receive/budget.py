@@ -41,8 +41,8 @@ class ReceiveBuffer(NamedTuple):
         return cls(parts, Budget(size // 2), Budget(size // 2, allowance // 2))
 
     def maximum(self, guests: int) -> int:
-        """Return the most bytes that this number of guests can reserve together. One guest's allowance is not counted,
-        because a guest that fills a limit has no allowance in addition.
+        """Return the most bytes of receive buffer that this number of `guests` can reserve together: each budget's
+        shared limit, and the uncharged allowance of all guests but the one that fills the limit.
         """
         others = max(0, guests - 1)
         return sum(each.limit + (each.spare if others else 0) + others * each.allowance for each in self)
@@ -53,7 +53,7 @@ class ReceiveBuffer(NamedTuple):
         return self.parts.used + self.precopy.used + self.writes.used
 
     def account(self) -> ReceiveBuffer:
-        """Return the budgets for one guest."""
+        """Return a ReceiveBuffer for one more guest, whose three budgets share their limits with this one's."""
         return ReceiveBuffer(*(each.account() for each in self))
 
     def release_all(self) -> None:
@@ -76,12 +76,12 @@ class _Pool:
 class Budget:
     """One guest's account of a memory limit that all guests share. Thread-safe.
 
-    An account that stays within its allowance is never refused, and is not charged to the limit. So a quiet guest is
-    independent of busy ones. Any other account is charged in full. One account can take at most the limit, so even if
-    it never releases its memory, the spare memory remains for the others.
+    Each account has a small *allowance*, within which it is never refused and is not charged to the limit. So a quiet
+    guest is independent of busy ones. An account that exceeds it is charged in full. The shared pool is somewhat larger
+    than what one account may take, so a guest that never releases its memory cannot stop the others.
 
-    A part without memory joins a queue, and releases what it is charged for, so that two parts cannot deadlock. At the
-    head of the queue it is reserved in full, so that it is retransmitted only once.
+    A part that gets no memory releases what it is charged for, so that two parts cannot deadlock, and joins a queue. At
+    the head of the queue, its entire size is reserved, so that it is retransmitted only once.
     """
 
     def __init__(self, limit: int, allowance: int = 0, *, spare: int = 0) -> None:
@@ -105,8 +105,8 @@ class Budget:
 
     @property
     def shared_steps(self) -> int:
-        """A counter of all guests' progress toward freeing memory. It increases whenever an account that is charged
-        receives a frame or calls progressed().
+        """A counter of all guests' progress toward freeing memory. It increases whenever a guest that uses shared
+        memory receives a frame or calls progressed().
         """
         return self.pool.steps
 
@@ -141,9 +141,10 @@ class Reservation:
 
     def claim(self, size: int, *, urgent: bool) -> bool:
         """Reserve at least `size` bytes in total. Return False if that exceeds the budget, or if others are queued
-        ahead. The reservation then stays queued until a later call succeeds, except while it `awaits_own_guest`.
+        ahead. The reservation then waits in the queue for shared memory until a later call succeeds, except while an
+        earlier part of the same guest holds memory.
 
-        `urgent`: the guest has a replica, so output may be waiting. Only then does its allowance apply.
+        `urgent`: the guest has a replica, so output may be waiting. Only then may it use its uncharged allowance.
         """
         pool = self._pool
         with pool.lock:
@@ -172,7 +173,7 @@ class Reservation:
 
     @property
     def is_charged(self) -> bool:
-        """Whether its memory counts against the shared limit."""
+        """Whether this guest's reservations count against the limit that all guests share."""
         return self._budget.charged > 0
 
     @property

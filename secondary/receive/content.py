@@ -75,7 +75,7 @@ def _bitmap_fault(payload: BytesLike, info: DomainInfo) -> str | None:
 
 
 def _records(frames: list[BytesLike]) -> bytes:
-    """Join and verify the frames of a context, whose records may span frames. Raises FrameError."""
+    """Join a part's CONTEXT frames, and return the Xen stream records in them. Raises FrameError if one is cut off."""
     records = b"".join(frames)
     try:
         split_records(records)

@@ -37,7 +37,9 @@ class DigestSender:
     def __init__(
         self, hello: Hello, source: DigestSource, jobs: JobQueue[DigestsComputed], server: ReplicationServer, peer: Peer
     ) -> None:
-        """Start to send the digests to `peer`, the request's bulk connection. `jobs` may access `source`."""
+        """Start to send the page digests of `source` to `peer`, the bulk connection that has requested them. They are
+        computed by `jobs`, whose thread must be allowed to access `source`.
+        """
         self._session = hello.session
         self._term = hello.term
         self._nr_pfns = hello.info.nr_pfns
@@ -55,7 +57,7 @@ class DigestSender:
         self._done = True
 
     def tick(self) -> None:
-        """Retry the frame that found the send queue full."""
+        """Send the current DIGESTS frame again, if the connection's send queue was full at the last attempt."""
         if self._waiting and not self._done:
             self._offer(*self._waiting)
 

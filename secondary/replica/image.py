@@ -57,7 +57,7 @@ class Image:
         self._memory.leave()
 
     def close(self) -> None:
-        """Free the checksums, and close the backend's memory. See ReplicaMemory.close()."""
+        """Free the pages' checksums and their memory. A guest that was started in that memory keeps it. May block."""
         self.checksums.close()
         self._memory.close()
 
@@ -89,8 +89,8 @@ class Image:
     # ------------------------------------------------------------ allocation
 
     def reserve(self, lists: Iterable[BytesLike]) -> None:
-        """Allocate the pages in these lists of pfn words, before a commit writes them. Raises NoSpaceError, also if the
-        guest's pages are so scattered that each could cost an entire extent.
+        """Allocate memory for the pages in these lists of pfn words, before a commit writes them. Memory is allocated
+        in extents of 2 MiB. Raises NoSpaceError, also if scattered pages would take over twice the guest's size.
         """
         missing = self._missing(self._reserved, lists)
         limit = 2 * self.max_pages // EXTENT_PAGES + SPARE_EXTENTS
@@ -113,8 +113,8 @@ class Image:
             self._may_have_unused = True
 
     def fill(self, retained: RetainedMemory, cancelled: Callable[[], bool]) -> None:
-        """Move retained pages into this empty image, until `cancelled`. They have no checksums yet. Raises
-        HypervisorError and OSError, after which the image must be closed.
+        """Move the `retained` pages into this empty image, and stop early if `cancelled` returns True. Computes no
+        checksums. Raises HypervisorError and OSError, after which the image must be closed.
         """
         assert not self._reserved, "it is empty"
         for step in retained.move_to(self._memory, self.nr_pfns):
@@ -144,8 +144,8 @@ class Image:
                 log.debug("%s: Cannot free extent %d of the replica: %s", self._uuid, extent, error)
 
     def prefault(self, lists: Iterable[BytesLike]) -> None:
-        """Prefault the extents of the pages in `lists`, so that the commit takes no page faults. Pass only pages with
-        data: zero pages are neither cleared nor mapped before they change.
+        """Map the memory of the pages in these `lists` of pfn words in advance, so that a commit takes no page faults.
+        Pass only pages with data: zero pages are neither cleared nor mapped before they change.
         """
         for extent in self._missing(self._mapped, lists):
             offset = extent * EXTENT_BYTES
@@ -154,7 +154,7 @@ class Image:
             self._mapped.add(extent)
 
     def _missing(self, done: native.Bitmap, lists: Iterable[BytesLike]) -> list[int]:
-        """Return the extents that have a page in `lists` and are not `done`."""
+        """Return the indexes of the 2 MiB extents that have a page in `lists` (pfn words) and are not set in `done`."""
         found = False
         for words in lists:
             found |= native.mark_extents(self._scratch, done, words)

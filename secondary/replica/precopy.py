@@ -204,7 +204,7 @@ class PrecopyBuffer:
 
     @contextmanager
     def _loaded(self, words: bytes) -> Iterator[None]:
-        """Make those of these pages that are in the spill file readable in `_memory`. Raises SpillError."""
+        """Return a context in which any pages of `words` in the spill file are in memory too. Raises SpillError."""
         pfns = [pfn for pfn in iter_words(words) if pfn in self._spilled] if self._spill else []
         try:
             if self._spill and pfns:
@@ -218,7 +218,7 @@ class PrecopyBuffer:
                 self._memory.free(first, count)
 
     def _read(self, spill: SpillFile, pfns: Sequence[int]) -> bytes:
-        """Return these pages of the file as a PAGE_DATA record. Raises OSError, also if a current page is corrupt."""
+        """Read these pages from `spill` as a PAGE_DATA record. Raises OSError, also if a page in use is corrupt."""
         pages = spill.read(pfns)
         if any(pfn in self._spilled for pfn in self._checksums.mismatches(pfns, pages)):
             raise OSError(errno.EIO, "A page has a wrong checksum")

@@ -72,10 +72,10 @@ class Replica(Image):
         return self.state is ImageState.COMPLETE
 
     def digests(self, key: native.DigestKey, first: int, count: int) -> bytes:
-        """Return the digests of `count` pages from pfn `first`, as native.digest_image() does.
+        """Return the concatenated digests of `count` pages from pfn `first`, computed with `key`.
 
-        While there is no epoch, this also stores the pages' checksums, because a full sync does not send a page whose
-        digest matches.
+        Before the first commit, this also stores the pages' checksums, which a commit would otherwise do: a full sync
+        does not send a page whose digest matches.
         """
         with self.lock:
             checksums = self.checksums if self.state is ImageState.SYNCING else None
@@ -84,8 +84,8 @@ class Replica(Image):
     # ------------------------------------------------------------ parts
 
     def can_block(self, part: Part) -> bool:
-        """Return whether admit() or commit() may allocate or free memory, or use the pre-copy buffer. Otherwise they
-        wait only for `lock`, and take a time that is proportional to the part's size.
+        """Return whether admit() or commit() of `part` could be slow, because it may allocate or free memory, or use
+        the pre-copy buffer. Otherwise they wait only for `lock`, and take a time proportional to the part's size.
         """
         return bool(
             not part.final
@@ -174,7 +174,7 @@ class Replica(Image):
             return native.audit(part[AUDIT], self.address, self.populated, key)
 
     def invalidate_epoch(self) -> None:
-        """Invalidate the committed epoch. Its pages and the pre-copy buffer become the base of the current sync."""
+        """Mark the replica as having no epoch. Its pages and pre-copy pages are kept, for a full sync to build on."""
         with self.lock:
             self.state = ImageState.SYNCING
             self.epoch = None

@@ -55,8 +55,8 @@ Acquire: TypeAlias = Callable[[Callable[[], bool]], Pages | None]
 
 
 def is_superseded(before: Ownership, now: Ownership) -> bool:
-    """Return whether a guest's record shows that this host does not become its standby. `before`: the record when the
-    pages were retained. In a pair, that may still name this host as the owner.
+    """Return whether a guest's retained memory is useless, because its ownership record `now` shows that this host will
+    not become its standby. `before` is the record from when the memory was retained.
     """
     if now.is_owner:
         return now.term > before.term
@@ -76,7 +76,9 @@ class Retention:
         has_expired: Callable[[], bool],
         stopping: threading.Event,
     ) -> None:
-        """Start the thread that maps the pages with `acquire`. `stopping` ends that, and any move into a replica."""
+        """Start a thread that maps a guest's retained pages with `acquire`, and frees them once `has_expired` returns
+        True. Setting `stopping` aborts the mapping, and any move of the pages into a replica.
+        """
         self.size = 0  # bytes, from the end of the mapping until the memory is freed or belongs to a replica
         self._uuid = uuid
         self._records = records

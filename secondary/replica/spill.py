@@ -46,7 +46,7 @@ class SpillFile:
         self._fd = self._file.fileno()
 
     def allocate(self, pfns: Iterator[int]) -> None:
-        """Reserve the space to write these distinct pages. An error changes no page."""
+        """Reserve file space for those of the distinct `pfns` that have none yet. After an OSError, no page is lost."""
         if not (more := sum(not self._slots[pfn] for pfn in pfns) * PAGE_SIZE):
             return
         with _allocating:
