@@ -54,7 +54,9 @@ class BufferDriver:
 
     @property
     def shortage(self) -> int:
-        """The further pages that the buffers need for the guest's working set. 0 unless it rewrites its pages."""
+        """The pages that the arenas and the delta cache lack to hold the guest's working set, beyond the memory that
+        they have or may take. 0 if the guest does not write the same pages repeatedly.
+        """
         sizing = self._sizing
         return max(sizing.needed - max(self._share.limit, self.held), 0) if self._memory.working_set.is_rewritten else 0
 
@@ -70,7 +72,9 @@ class BufferDriver:
         self._apply()
 
     def maintain(self) -> None:
-        """Resize the buffers by one step. Call this about every 50 ms."""
+        """Move the sizes of the arenas and the delta cache toward what the guest's working set needs, within its share
+        of --buffer-memory. One call frees only a limited amount, so call this about every 50 ms.
+        """
         sizing, now = self._sizing, self._clock()
         if now - self._measured_ns >= PERIOD * 1e9:
             self._measured_ns, before = now, sizing.wanted.total
@@ -88,9 +92,8 @@ class BufferDriver:
             self._report(e.BuffersResized(sizes), self._clock())
 
     def _exchange(self) -> float:
-        """Publish this guest's claim, and compute its grant from the other claims. Return the s until the next call.
-
-        If the shared file is unusable, the use of the other guests is unknown, so the buffers may not grow.
+        """Compute this guest's share of --buffer-memory, by exchanging its demand with the host's other primaries
+        through a shared file. Return the seconds until the next call. While the file is unusable, no buffer may grow.
         """
         claim = self._share.claim(self._sizing.wanted.total, self.held)
         others = [Claim(*entry) for entry in self._table.publish(self._clock.to_monotonic(self._clock()), *claim)]

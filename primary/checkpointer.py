@@ -257,15 +257,17 @@ class Checkpointer:
         return e.Staged(arena, 0, writes=writes, to_copy=self._count_resync(), sync_waits=sync_waits)
 
     def _count_resync(self) -> int:
-        """Return the bytes that the disk resync has left, and pass them to the FullSync once they exclude the holes."""
+        """Return the bytes that the disk resync has left. Once holes are excluded, record that as sync progress."""
         to_copy = self.to_copy
         if not (self._disks and self._disks.finds_holes):
             self.sync.resynced(to_copy, self._clock())
         return to_copy
 
     def _take_writes(self, arena: int, closed: int | None = None, epoch: int | None = None) -> int | e.PrimaryEvent:
-        """Add the guest's disk writes to the part in `arena`, and return their size in bytes. On failure, undo the part
-        and return the event. `closed`, `epoch`: see DiskCapture.take().
+        """Add the guest's disk writes to the part in `arena`, and return their size in bytes. On failure, undo the
+        part, and return an event that describes the failure.
+
+        For a checkpoint, pass its `epoch`, and the number of the write log's epoch that it has `closed`.
         """
         if self._disks is None:
             return 0
@@ -284,7 +286,7 @@ class Checkpointer:
         return writes
 
     def volume_failure(self) -> e.VolumeFailed | None:
-        """Return the event for an I/O error that the guest may have received. Raises HypervisorError."""
+        """Return VolumeFailed if the guest may have received a disk I/O error, else None. Raises HypervisorError."""
         problem = self._disks.guest_error() if self._disks else None
         return e.VolumeFailed(problem) if problem else None
 
@@ -330,7 +332,9 @@ class Checkpointer:
     # ------------------------------------------------------------ between checkpoints
 
     def poll_suspend(self) -> e.SuspendDelayed | None:
-        """Return an event if the state of a delayed suspend has changed. Call maintain() after handling it."""
+        """Check on a suspend request that the guest has not served in time, and return SuspendDelayed if its state has
+        changed, else None. After handling the event, call maintain(), which resumes a guest that has suspended late.
+        """
         before, state = self._suspend_state, self._domain.suspend_state()
         self._suspend_state = SuspendState.RUNNING if state is SuspendState.SUSPENDED else state  # once it is resumed
         if state is SuspendState.SUSPENDED:
@@ -393,7 +397,7 @@ class Checkpointer:
         return e.Unprotectable(problem, SplitBrainError.exit_code)
 
     def _reserve_epoch(self, epoch: int) -> e.Unprotectable | None:
-        """Reserve an epoch number. A failure ends protection, because the number could be reused."""
+        """Durably reserve the number `epoch`, so that no later engine reuses it. Return Unprotectable if that fails."""
         try:
             self._epochs.reserve(epoch)
         except StateError as error:
@@ -401,7 +405,10 @@ class Checkpointer:
         return None
 
     def _failed(self, outcome: CaptureResult, *, output_closed: bool = False) -> e.PrimaryEvent:
-        """Return the event for a failed capture."""
+        """Return the state machine event that describes why a capture has failed. Raises DirtyLogLostError.
+
+        `output_closed`: the failed checkpoint has already started to buffer output.
+        """
         if outcome.status == TOO_MANY:
             return e.ArenaOverflow(outcome.dirty)
         ended = self._domain.ended()

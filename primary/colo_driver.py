@@ -36,9 +36,9 @@ REQUEST_INTERVAL_NS: Final = 500_000_000  # between two ColoRequest, whose repli
 
 @dataclass(frozen=True, slots=True)
 class ColoEvent:
-    """A change of the COLO state, with the fields that a StateChange in the history needs.
+    """An entry for the guest's history: the state of COLO has changed from `before` to `state`, for `reason`.
 
-    `before` and `state` are in history.COLO_STATES.
+    Both states are in history.COLO_STATES.
     """
 
     before: str
@@ -165,7 +165,10 @@ class ColoDriver:
             self._loop.handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
 
     def update(self) -> None:
-        """Advance the policy, and apply its decisions. Call this after each event of the epoch loop."""
+        """Start or stop COLO as ColoPolicy decides, and request a checkpoint if output has waited for too long.
+
+        Call this after each event of the epoch loop.
+        """
         enabled = self._peer.settings.colo
         if not (enabled or self._in_use):
             return
@@ -207,7 +210,9 @@ class ColoDriver:
                 self._output.close_feed()
 
     def _check_oldest_frame(self, now: int) -> None:
-        """Request a checkpoint if a frame is late, and set `deadline` to when one can next be late."""
+        """In COLO, request a checkpoint if the oldest buffered packet has waited too long for an output ack. Set
+        `deadline` to the time of the next such check.
+        """
         self.deadline = None
         if self._feed is None or not self._policy.active:
             return

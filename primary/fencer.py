@@ -65,7 +65,7 @@ class SecondaryFencer:
             self._check_due_ns = now_ns + CHECK_INTERVAL_NS
 
     def start(self) -> None:
-        """Start the fence. Its result is reported as PeerFenced or FenceFailed."""
+        """Start to fence the secondary's host in the background, and then report PeerFenced or FenceFailed."""
         last_contact_ns = self._control.last_received_ns
         if self._control.lost_ns is None or self._call.running:  # reconnected, or the last thread has not ended
             self._report(e.FenceFailed())

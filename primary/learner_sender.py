@@ -201,7 +201,7 @@ def _open(link: LearnerLink, source: LearnerSource) -> messages.LearnerAck:
 
 
 class _SyncQueues:
-    """Keeps the copy in the sync queues of both hosts. Its requests also keep the session from timing out."""
+    """Queues the disk copy to a learner in both hosts' sync queues. Its requests also keep the session alive."""
 
     def __init__(
         self, link: LearnerLink, table: SlotTable, uuid: str, rate: Callable[[], int | None], clock: Clock
@@ -212,7 +212,7 @@ class _SyncQueues:
         self._due_ns = 0
 
     def renew(self, remaining_bytes: int, *, at_once: bool = False) -> None:
-        """Repeat the request to both sync queues if that is due or `at_once`, and set `limit` to the granted rate."""
+        """Renew the learner's entry in both hosts' sync queues if due or `at_once`. Set `limit` to the granted rate."""
         if (now := self._clock()) < self._due_ns and not at_once:
             return
         self._due_ns = now + sync_driver.PERIOD_NS
@@ -303,7 +303,7 @@ class _Rounds:
                 self._progress.remaining_bytes -= length
 
     def _copy(self, missing: Iterator[tuple[SourceDisk, int, bytes]]) -> None:
-        """Compare or copy missing regions for up to COPY_NS."""
+        """Send the learner the next regions of `missing`, for up to COPY_NS. Skip those whose digest matches there."""
         deadline, limit = self._clock() + COPY_NS, self._queues.limit
         while self._missing_bytes and (now := self._clock()) < deadline:
             if not limit.allows(now):
@@ -321,9 +321,9 @@ class _Rounds:
         self._link.await_acks()
 
     def _missing_regions(self) -> Iterator[tuple[SourceDisk, int, bytes]]:
-        """Yield the disk, the number and the learner's digest of each missing region; b"": it is a hole there.
+        """Yield (disk, region, the learner's digest of it) for each region still to be copied. A hole has digest b"".
 
-        A digest stays valid across rounds, because nothing is written to a missing region.
+        A digest stays valid for the session, because nothing is written to such a region before it is copied.
         """
         requested: deque[tuple[SourceDisk, range, bool]] = deque()
 
@@ -360,9 +360,9 @@ class _Rounds:
         self._queues.renew(self._missing_bytes)
 
     def _send_inheritance(self, point: SyncPoints) -> None:
-        """Send the change logs' bitmaps for the guest's other hosts, which are also valid for an exact copy.
+        """Send the learner the change logs' bitmaps of the regions that the guest's other hosts lack.
 
-        Raises ValueError if a volume was written after `point`.
+        They hold only for an exact copy, so this raises ValueError if a volume was written after `point`.
         """
         for disk in self._disks:
             if 1 in disk.sync.written(point):
@@ -374,7 +374,7 @@ class _Rounds:
 
 
 def _batches(sets: list[RegionSet]) -> Iterator[range]:
-    """Yield the regions of the sets, as ranges of at most BATCH."""
+    """Yield the region numbers in `sets` as contiguous ranges of at most BATCH regions."""
     for _, first, bitmap in sets:
         end = 0
         while (start := bitmap.find(1, end)) >= 0:

@@ -185,7 +185,9 @@ def _reporting_state_error(options: PrimaryOptions, uuid: str) -> Iterator[None]
 
 
 def _unblock_output(hypervisor: Hypervisor, info: DomainInfo, *, engine_follows: bool) -> None:
-    """Release the output of a guest without a replica. Raises CheckpointdError, unless the next engine will retry."""
+    """Release the blocked output of a guest without a replica. A failure raises CheckpointdError, or is only logged if
+    another engine follows, which retries.
+    """
     try:
         hypervisor.unblock_output(info)
     except CheckpointdError as error:
@@ -434,7 +436,7 @@ def _check_key(trust: KeyStore, secondary: Endpoint, engine: PrimaryService) -> 
 
 @dataclass
 class _Observer:
-    """The EngineObserver that updates the record, the history, systemd and the progress bar."""
+    """Passes an engine's state changes and progress to the ownership record, history, systemd and progress bar."""
 
     options: PrimaryOptions
     domain: Domain
@@ -471,8 +473,9 @@ class _Observer:
 
 
 def _destroy_obsolete(hypervisor: Hypervisor, domain: Domain) -> None:
-    """Destroy the paused domain of a guest that runs on the secondary. The record changes only afterwards, so that the
-    next engine repeats this if it is interrupted. Raises HypervisorError.
+    """Destroy the paused domain that a switchover has left on this host. Raises HypervisorError.
+
+    Update the ownership record only afterwards, so that the next engine repeats an interrupted call.
     """
     info = domain.info
     failpoints.point("primary.before-destroy")

@@ -39,5 +39,7 @@ class OverheadTable(SlotTable):
         return PERIOD
 
     def exchange(self, used: float, now: int) -> tuple[float, ...]:
-        """Publish this guest's share of a CPU, and return those of the other guests that use any. See publish()."""
+        """Publish the share of a CPU that this guest's checkpoints have `used`, and return the other guests' nonzero
+        shares. `now`: ns of CLOCK_MONOTONIC.
+        """
         return tuple(share for (share,) in self.publish(now, used) if share > 0)

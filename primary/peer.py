@@ -103,7 +103,10 @@ class SecondaryPeer:
             self.settings, self._settings_due_ns = settings, now
 
     def settings_to_send(self, now: int) -> messages.Settings | None:
-        """Return the changed settings if they are due. Call this while the secondary has accepted the session."""
+        """Return this primary's changed settings if it is time to send or repeat them to the secondary, else None.
+
+        Call this only while the secondary has accepted the session.
+        """
         if self._settings_due_ns is None or now < self._settings_due_ns:
             return None
         self._settings_due_ns = now + SETTINGS_INTERVAL_NS
@@ -128,10 +131,10 @@ class SecondaryPeer:
         )
 
     def receive(self, session: int, message: messages.Message, *, expects_replica: bool) -> SessionMessage | None:
-        """Return the message with its session if the epoch loop needs it. Runs on the control link's thread.
+        """Return a message from the secondary with its session, or None if the epoch loop does not need it.
 
-        A HEARTBEAT_ACK is forwarded only if the synced epoch has changed, or it contradicts `expects_replica`. That
-        value may be outdated, because each HEARTBEAT_ACK repeats the report.
+        A HEARTBEAT_ACK is stored, and needed only if it reports a new durable epoch, or a dropped replica although
+        `expects_replica`. That argument may be outdated, as the report recurs. Runs on the control link's thread.
         """
         if isinstance(message, messages.HeartbeatAck):
             self.heartbeat_ack = message

@@ -19,10 +19,10 @@ log = logging.getLogger(__name__)
 
 
 class EngineRecord:
-    """Reads and updates a guest's ownership record for one engine, unless the cluster has ended that engine's term.
+    """Reads and updates a guest's ownership record on behalf of one engine.
 
-    The arbiter checks for that under the record's lock. Unless noted, the methods then raise OwnershipError. They raise
-    StateError if the record is inaccessible.
+    Unless noted, the methods raise OwnershipError once the cluster has ended that engine's term, which is checked under
+    the record's lock. They raise StateError if the record is inaccessible.
     """
 
     def __init__(self, store: OwnershipStore, info: DomainInfo, arbiter: OwnerArbiter) -> None:

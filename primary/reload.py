@@ -33,7 +33,7 @@ _Load = Callable[[Mapping[str, str]], PrimaryOptions]
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The options of an engine, and what its status reports while they are in effect."""
+    """An engine's options, together with the description of them that `checkpointd status` shows."""
 
     options: PrimaryOptions
     status: OptionsStatus
@@ -77,11 +77,11 @@ class Reloader:
         self.current = _configuration(first or load(overrides), OptionsStatus(overrides=overrides))
 
     def set_guest(self, records: OwnershipStore, uuid: str, colo_obstacle: str | None) -> None:
-        """Choose Remus or COLO mode for the guest, once it is found and locked. Raises StateError.
+        """Choose Remus or COLO mode for the guest `uuid`. Without --mode, it keeps the mode of its previous host.
 
-        Without --mode, the guest keeps the mode that it had on its other host. If `colo_obstacle` prevents --mode colo,
-        this raises UnsupportedGuestError. A guest that was protected before gets Remus mode instead: this start may be
-        a recovery, and nothing has compared a changed configuration file with the guest.
+        `colo_obstacle`: why it cannot run in COLO mode, if so. --mode colo then raises UnsupportedGuestError, except
+        that a guest that was protected before gets Remus mode, because this start may be a recovery. Call this once the
+        guest is locked. Raises StateError.
         """
         with self._lock:
             self._colo_obstacle, record = colo_obstacle, records.load(uuid)
@@ -115,9 +115,10 @@ class Reloader:
     def reload(
         self, overrides: Mapping[str, str] | None = None, changes: Mapping[str, str] | None = None
     ) -> OptionsStatus:
-        """Read the configuration file again, replace the overrides unless they are None, and add `changes` to them.
-        Return what the status reports once the engine has applied the result. Raises CheckpointdError, and has then
-        changed no option.
+        """Read the configuration file again, apply the options, and return their description for the status.
+
+        `overrides` replaces all overrides of options; None keeps them. `changes` adds to them. Raises CheckpointdError,
+        and has then changed no option.
         """
         with self._lock:
             old = self.current
@@ -178,7 +179,9 @@ class Reloader:
         return inherited
 
     def _end_inheritance(self, wanted: PrimaryOptions) -> None:
-        """Clear the COLO mode that the record has from the other host, once --mode is given. Raises StateError."""
+        """If `wanted` sets --mode, remove the COLO mode that the guest had on its previous host from its ownership
+        record. Raises StateError.
+        """
         if self._inherited and wanted.mode is not None:
             records, uuid = self._inherited
             records.update(uuid, lambda old: replace(old, colo=False))

@@ -87,7 +87,9 @@ class SchedulerDriver:
             self._events.put(e.CheckpointRequested(trigger))
 
     def read_output(self) -> bool:
-        """Report the newest buffered packet to the scheduler. Return True if that has postponed a due checkpoint."""
+        """Report the time of the guest's newest buffered packet to the scheduler. Return True if that has postponed a
+        checkpoint that was due.
+        """
         if self._overhead is None or (quiet_ns := self._domain.output.quiet_ns()) is None:
             return False
         now, planned = self._clock(), self._scheduler.next_start
@@ -110,9 +112,8 @@ class SchedulerDriver:
             self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
 
     def maintain(self) -> None:
-        """Apply a change of the scheduler's policy, and report the other guests' overhead and any unsignalled packet.
-
-        Call this about every 50 ms.
+        """Follow a switch to or from a fixed interval, and report to the scheduler the other guests' checkpoint
+        overhead, and any buffered packet that it has missed. Call this about every 50 ms.
         """
         if (self._scheduler.share is None) != (self._overhead is None):
             self.close()

@@ -290,8 +290,9 @@ class PrimaryService:
         self._events.put(e.Unprotectable(cause))
 
     def detach(self) -> None:
-        """Make run() return at once, without a message to the secondary. Blocked output stays blocked. Raises
-        OwnershipError unless the arbiter allows that.
+        """Make run() return at once, without a message to the secondary, because the cluster ends this engine's term.
+
+        Blocked output stays blocked. Raises OwnershipError if the guest's arbiter does not allow this.
         """
         self._record.arbiter.check_detach(self._domain.info.name)
         self._events.put(e.DetachRequested())
@@ -405,18 +406,19 @@ class PrimaryService:
             self._close()
 
     def _watchdog_timeout(self) -> float:
-        """Return the seconds without progress after which the loop is stuck. An idle loop progresses once per
-        heartbeat. A pause waits until the guest has suspended.
+        """Return the seconds without progress after which the watchdog treats the epoch loop as stuck.
+
+        They include --suspend-timeout, and outside a pause also --stall-timeout and one heartbeat.
         """
         options = self._options
         extra = PAUSE_LIMIT if self._checkpointer.pausing else (options.stall_timeout + options.heartbeat) / 1e9
         return options.suspend_timeout / 1e9 + extra
 
     def _next_event(self) -> _Input:
-        """Wait for the next event, and return it. Returns None if a tick is due. Meanwhile this drives the sender.
+        """Wait for the next event, and return it, or None if a Tick is due. Meanwhile, keep sending the current part.
 
-        A tick expires timeouts, so it must not overtake an ack. Under load it therefore joins the event queue, and
-        joins it again if the events ahead of it have taken long.
+        A Tick expires timeouts, so it must not overtake an ack. Under load it therefore waits in the event queue, and
+        is queued again if the events ahead of it have taken long.
         """
         idle_until = min(self._clock() + self._options.heartbeat, self._ticked_ns + TICK_NS)
         while True:
@@ -446,7 +448,9 @@ class PrimaryService:
         return latest_ns
 
     def _count_backlog(self) -> int:
-        """Report the backlog or a burst sample to the state machine if one is due. Return when the next one is due."""
+        """Count the guest's backlog or its newly dirtied pages if flow control needs that now, and report the count to
+        the state machine. Return the time at which the next count is due.
+        """
         flow, now = self._machine.flow, self._clock()
         if now >= flow.sample_at:
             self._run_machine(e.BurstSampled(self._memory.count_new()), now)
@@ -498,9 +502,9 @@ class PrimaryService:
         self._end_iteration()
 
     def _end_iteration(self) -> None:
-        """End an iteration of the loop: check the guest, advance COLO, and run the periodic work.
+        """End an iteration of the epoch loop: check whether the guest has ended or failed, and update COLO.
 
-        That work is expensive, so it runs only when it is due, or after a change.
+        The expensive periodic work, such as publishing the status, runs only if it is due or the status has changed.
         """
         if self._exit_status is None:
             self._check_guest()
@@ -731,8 +735,9 @@ class PrimaryService:
         self._control.hello(self._peer.hello(self._machine.epoch, resume=resume))
 
     def _deliver(self, message: messages.Message) -> None:
-        """Queue a message from the secondary. Runs on the control link's thread, which stays in the old session until
-        it has sent the new HELLO.
+        """Queue a message from the secondary for the epoch loop, with the session in which it has arrived.
+
+        Runs on the control link's thread, which stays in the old session until it has sent the new HELLO.
         """
         if isinstance(message, messages.HeartbeatAck):
             self._stats.has_committed(message.committed_epoch, message.commit_ns)

@@ -40,8 +40,9 @@ class SlotTable(Closing):
         self.is_failing = False  # the last publish() could not use the file
 
     def publish(self, now: int, *fields: object) -> list[list[Any]]:
-        """Write this guest's entry, and return the fields of the other current ones. `now`: ns of CLOCK_MONOTONIC.
-        Creates the file if it is missing. If it is unusable, that is logged once, and there are no other entries.
+        """Write `fields` as this guest's entry in the shared file, and return the other guests' unexpired entries.
+
+        `now`: ns of CLOCK_MONOTONIC. A missing file is created. An unusable one is logged once, and has no entries.
         """
         size = self._layout.size
         try:

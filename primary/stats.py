@@ -81,13 +81,16 @@ class RecentLatency:
         self._readings: deque[tuple[int, OutputStats, LatencyLimit]] = deque()
 
     def seen(self, stats: OutputStats, limit: LatencyLimit, now: int) -> None:
-        """Record a reading of the output buffer, and the scheduler's limit at that time."""
+        """Record the output buffer's counters, and `limit`, the factor that now determines the output's latency."""
         self._readings.append((now, stats, limit))
         while self._readings[0][0] != now and now - self._readings[1][0] >= LATENCY_WINDOW_NS:
             self._readings.popleft()
 
     def read(self) -> tuple[int | None, LatencyLimit | None]:
-        """Return the mean wait of recently released packets, or None, and its most frequent limit. Thread-safe."""
+        """Return the mean wait in ns of recently released packets, and the factor that has most often determined it.
+
+        Each is None if there is no data for it. Thread-safe.
+        """
         if not (readings := tuple(self._readings)):
             return None, None
         first, last = readings[0][1], readings[-1][1]
@@ -97,7 +100,7 @@ class RecentLatency:
 
 
 class RecentOverhead:
-    """The cost of protection over the last complete epochs, whatever has started them. Times are nanoseconds."""
+    """Measures the pauses and the CPU time that protection has cost in the last few epochs. Times are nanoseconds."""
 
     def __init__(self, now: int, cpu_time: Callable[[], int] = time.process_time_ns) -> None:
         self._cpu_time = cpu_time
@@ -235,7 +238,9 @@ class PrimaryStats:
             self._metrics.committed(commit_ns)
 
     def committed_up_to(self, acked_epoch: int | None) -> int | None:
-        """Return the last committed epoch, but none whose ack the epoch loop has yet to process."""
+        """Return the secondary's last committed epoch, capped at `acked_epoch`, so that the status never shows a commit
+        before its ack. None: no commit was reported.
+        """
         return min(self.committed, acked_epoch) if self.committed and acked_epoch else self.committed
 
     # ------------------------------------------------------------ periodic readings

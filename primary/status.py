@@ -71,7 +71,8 @@ def not_ready(
 ) -> Problem | None:
     """Return why the guest is not protected, or why its output is blocked. None: there is no problem. Pure.
 
-    `contact_age_ns`: the time since the secondary's last message. For the other arguments see problems.readiness().
+    `contact_age_ns`: the time since the secondary's last message. `waiting_ns`: the age of the oldest buffered packet.
+    `fences`: --on-peer-loss fence is set. `since`, `now`: Unix times; `since` is when the machine's state began.
     """
     return problems.readiness(
         machine.state,
@@ -170,7 +171,7 @@ class EngineReporter:
         )
 
     def peer_fitness(self) -> Fitness:
-        """Return the fitness in the secondary's reply to a recent heartbeat. Thread-safe."""
+        """Return the fitness that the secondary has last reported, or NO_EVIDENCE if that is outdated. Thread-safe."""
         ack, options = self._peer.heartbeat_ack, self._options
         max_age_ns = self._machine.policy.peer_timeout_ns + options.heartbeat + 2 * self._control.round_trip_ns
         return ack.fitness if ack and self._clock() - ack.sent_ns <= max_age_ns else NO_EVIDENCE

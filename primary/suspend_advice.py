@@ -18,7 +18,7 @@ HYSTERESIS: Final = 0.5  # the advice is withdrawn at this part of either limit
 def suspend_advice(suspend_ns: int, pause_ns: int, *, is_shown: bool = False) -> Problem | None:
     """Return advice for the operator if the guest's own suspend dominates its pause, and otherwise None.
 
-    `suspend_ns` and `pause_ns` are medians. `is_shown`: the last call has returned the advice, so lower limits apply.
+    `suspend_ns` and `pause_ns` are medians. `is_shown`: the advice is already shown, which lowers the threshold.
     """
     if suspend_ns < max(MIN_SUSPEND_NS, MIN_SHARE * pause_ns) * (HYSTERESIS if is_shown else 1):
         return None

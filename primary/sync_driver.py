@@ -31,12 +31,12 @@ _LEAVE: Final = SyncRequest(0)
 
 
 def open_table(run_dir: Path) -> SlotTable:
-    """Return one sync's access to the queue of this host."""
+    """Return a handle, for one sync, on the file in `run_dir` that holds this host's sync queue."""
     return SlotTable(run_dir / NAME, SLOT, sync_queue.EXPIRY_NS, "--sync-rate")
 
 
 def exchange(table: SlotTable, uuid: str, request: SyncRequest, now: int) -> dict[str, SyncRequest]:
-    """Publish a request in the queue of this host, and return the others by UUID. `now`: ns of CLOCK_MONOTONIC."""
+    """Publish `request` in this host's sync queue, and return its other requests by UUID. `now`: CLOCK_MONOTONIC ns."""
     entries = table.publish(now, uuid.encode(), *astuple(request))
     return {
         other.decode("latin-1"): SyncRequest(remaining, short=short, stalled=stalled, learner=learner)
@@ -107,7 +107,10 @@ class SyncDriver:
             self._table.close()
 
     def _negotiate(self, request: SyncRequest, rate: int | None, now: int) -> int | None:
-        """Repeat the request to both queues if that is due. Return the granted bytes/s; 0: wait; None: unlimited."""
+        """Renew `request` in both hosts' sync queues if that is due, and return the bytes/s that they grant.
+
+        0 means that the sync must wait, and None that it is unlimited. `rate`: this host's --sync-rate.
+        """
         if self._due_ns is None:
             self._due_ns, self._grant = now, (None, now)
         (remote, granted_ns), (neighbours, read_ns) = self._grant, self._neighbours

@@ -36,10 +36,10 @@ class FeedThread:
     def __init__(
         self, records: socket.socket, connect: Callable[[], FeedLink], release: Callable[[int, int], None], clock: Clock
     ) -> None:
-        """Start the thread. `records` is the socket from OutputBuffer.open_feed(), which close() closes.
+        """Start the thread. It forwards what it reads from `records`, the output buffer's feed socket, and owns it.
 
-        `connect` opens the link to the secondary, and is called on the thread. `release`:
-        OutputBuffer.release_frames().
+        The thread calls `connect` to open the link to the secondary. After an output ack it calls `release(n, count)`,
+        which must transmit the first `count` packets of the output buffer's epoch n.
         """
         self.oldest: WaitingFrame | None = None  # see WaitingFrames; it may predate the last call of checkpoint()
         self.error: str | None = None  # why the thread has ended
@@ -60,11 +60,11 @@ class FeedThread:
         return self._frames.releases
 
     def checkpoint(self, epoch: int, closed: int) -> None:
-        """Send the record that the checkpoint of `epoch` has closed the output epoch `closed`."""
+        """Announce in the packet feed that the checkpoint of `epoch` has closed the output buffer's epoch `closed`."""
         self._post(partial(self._on_checkpoint, epoch, closed))
 
     def acked(self, closed: int) -> None:
-        """Record that an ack has released all output epochs up to `closed`."""
+        """Record that a checkpoint's ack has released the packets of the output buffer's epochs up to `closed`."""
         now = self._clock()
         self._post(lambda _: self._frames.acked(closed, now))
 
@@ -128,7 +128,7 @@ class FeedThread:
                 failpoints.point("primary.after-early-release")
 
     def _read_records(self, link: FeedLink, now: int) -> bool:
-        """Read up to one batch of records from the output buffer, and queue them on `link`. False: end of stream."""
+        """Queue up to one batch of the output buffer's packet feed records on `link`. Return False at end of file."""
         for _ in range(BATCH.records):
             try:
                 size = self._records.recv_into(self._buffer)

@@ -42,7 +42,10 @@ class WaitingFrames:
         self.releases = Releases()  # any thread may read it
 
     def buffered(self, output_epoch: int, number: int, now: int) -> None:
-        """Record that frame `number` of an output epoch is buffered. A gap in the numbers means lost feed records."""
+        """Record that the guest's packet `number` in the output buffer's epoch `output_epoch` waits since `now`.
+
+        Numbers are skipped if records of the packet feed were lost.
+        """
         if output_epoch <= self._released:  # the ack has overtaken the record
             return
         epoch = self._epochs.get(output_epoch) or self._epochs.setdefault(output_epoch, _OutputEpoch())
@@ -55,8 +58,9 @@ class WaitingFrames:
         self._closed = closed
 
     def output_acked(self, output_ack: OutputAck, now: int) -> bool:
-        """Return whether the frames of an output ack must be released now (invariant 1). Raises FrameError if the
-        secondary VM cannot have produced them: a failover to a later checkpoint could then revoke them.
+        """Record an output ack, and return whether it covers packets that are still buffered, and must be released now.
+
+        Raises FrameError if the secondary VM cannot have produced them, because a failover could then revoke them.
         """
         opened = self._opened_by.get(output_ack.base)
         if opened is None:  # obsolete: a later ack has released its output epoch
@@ -97,7 +101,7 @@ class WaitingFrames:
 
     @staticmethod
     def _remove(epoch: _OutputEpoch, count: int, now: int) -> tuple[int, int]:
-        """Remove the frames up to number `count`. Return how many there were, and the sum of their waits."""
+        """Remove the packets of `epoch` up to number `count`. Return their number, and their total wait in ns."""
         first, wait_ns = epoch.released, 0
         while epoch.frames and epoch.frames[0][0] <= count:
             number, since = epoch.frames.popleft()

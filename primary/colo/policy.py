@@ -56,7 +56,7 @@ SAMPLES: Final = 10  # in the means of recent values
 
 
 def colo_obstacle(machine: PrimaryMachine, output_depth: int) -> Problem | None:
-    """Return what prevents COLO at present. `output_depth`: the epochs that the output buffer can distinguish."""
+    """Return what prevents COLO at present, or None. `output_depth`: how many epochs the output buffer can separate."""
     if machine.needs_last_checkpoint or machine.guest_stopped:
         return problems.SWITCHOVER
     # A checkpoint that cannot close an output epoch would not cover all that the secondary VM matches.
@@ -147,12 +147,12 @@ class ColoPolicy:
         return self._phase is ColoPhase.ACTIVE
 
     def late_at(self, since: int) -> int:
-        """Return the time at which an output frame that was buffered at `since` is late, and needs a checkpoint."""
+        """Return when a packet buffered at `since` has waited too long for an output ack, and needs a checkpoint."""
         return max(since + self._interval_ns, self._staged_ns + min(self._grace_ns, self._max_grace_ns))
 
     @property
     def has_left(self) -> bool:
-        """Whether both hosts are back in plain Remus: the secondary VM is gone, and no long epoch is outstanding."""
+        """Whether COLO has ended on both hosts: the secondary VM is gone, and all epochs begun under COLO are acked."""
         return not self.attempt and not self._vm_exists and self._acked >= self._long_epoch
 
     @property
@@ -182,8 +182,8 @@ class ColoPolicy:
     def tick(self, obstacle: Problem | None, now: int, share: float | None = None) -> None:
         """Start an attempt at COLO if one is due, or end the attempt if COLO is prevented or does worse than Remus.
 
-        `obstacle`: what prevents COLO at present. It causes no backoff. `share`: the guest's part of --max-overhead;
-        None: the interval is fixed.
+        `obstacle`: what prevents COLO at present; COLO is retried as soon as it is gone. `share`: the guest's part of
+        --max-overhead, from which the interval of Remus is estimated; None with a fixed --interval.
         """
         if self._phase is ColoPhase.BACKOFF and now < self._retry_ns:
             return
@@ -198,7 +198,10 @@ class ColoPolicy:
             self.fail(problem, now)
 
     def reported(self, report: ColoReport, now: int) -> Trigger | None:
-        """Process the secondary's report, which may be a repetition. Return the trigger for a checkpoint, if any."""
+        """Update the state of COLO from the secondary's report on its VM. A repeated report is harmless.
+
+        Returns the reason for an early checkpoint, such as a divergence, or None if none is needed.
+        """
         uncovered = report.base >= self._staged  # otherwise the checkpoint that replaces this VM has been taken
         trigger = None
         if report.lost and report.base >= self._acked:
@@ -220,7 +223,7 @@ class ColoPolicy:
         return trigger
 
     def staged(self, epoch: int, now: int) -> int | None:
-        """Record a checkpoint. Return the time since the previous one, if COLO has been in effect for all of it."""
+        """Record a checkpoint. Return the ns since the previous one, or None unless COLO was in effect throughout."""
         previous = self._staged_ns
         self._staged, self._staged_ns, self._grace_ns = epoch, now, self._max_grace_ns
         if not self.active:
@@ -263,7 +266,7 @@ class ColoPolicy:
         self._enter(ColoPhase.BACKOFF, problem, now)
 
     def disable(self, now: int) -> None:
-        """Stop COLO, and reset the backoff. Call this instead of tick() with --mode remus."""
+        """Stop COLO, and reset the delay between its retries. With --mode remus, call this instead of tick()."""
         self._backoff_ns = FIRST_BACKOFF_NS
         self._enter(ColoPhase.STOPPED, problems.DISABLED, now)
 

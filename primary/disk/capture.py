@@ -44,11 +44,10 @@ _NO_PART = _Part([], 0, None)
 
 
 class DiskCapture:
-    """Reads one guest's write log, part by part. Epoch loop thread only.
+    """Turns the disk writes in one guest's write log into parts for the secondary. Epoch loop thread only.
 
-    No write is lost: each is in the write log, in a part, or in a region that a later resync copies, because `_since`
-    advances only with parts that the secondary receives. The write log numbers its epochs separately, and continues
-    that numbering across engines. Its numbers are called `closed` here.
+    No write is lost: each is in the write log, in a part, or in a region that a later resync copies. The write log has
+    its own epoch numbers, which continue across engines. Parameters with such a number are called `closed`.
     """
 
     def __init__(
@@ -59,7 +58,7 @@ class DiskCapture:
         run: Callable[[Callable[[], None]], None],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`run` executes calls in order on the disk thread, because they wait for storage."""
+        """`arenas`: the most parts in flight. `run` executes calls that wait for storage, in order, on its thread."""
         self._inheritance = InheritanceSender(disks.trackers, run)
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
@@ -86,7 +85,7 @@ class DiskCapture:
 
     @property
     def table(self) -> int:
-        """The address of the `struct ck_output` through which a checkpoint closes the write log's epoch."""
+        """The address of the write log's native `struct ck_output`, with which a pause ends that log's epoch."""
         return self._write_log.table
 
     @property
@@ -114,14 +113,17 @@ class DiskCapture:
         return self._write_log.used > self._write_log.ring_bytes // 2
 
     def set_backpressure(self, *, enabled: bool, suspending: bool) -> None:
-        """Set whether the guest's writes wait for space in a full write log. See WriteLog.renew_backpressure()."""
+        """Set whether the guest's writes wait for space in a full write log. Repeat the call, or the setting expires.
+
+        `suspending`: allow some further writes, because the guest cannot suspend until they complete.
+        """
         if enabled:
             self._write_log.renew_backpressure(suspending=suspending)
         else:
             self._write_log.end_backpressure()
 
     def guest_error(self) -> Problem | None:
-        """Return the I/O error that the guest may have received before this call. Raises HypervisorError."""
+        """Return a disk I/O error that the guest may have received so far, or None. Raises HypervisorError."""
         return None if self._disks.retries_errors else self._disks.io_error()
 
     def is_busy(self) -> bool:
@@ -145,9 +147,10 @@ class DiskCapture:
         self._resume(peer.resume if peer else None)
 
     def _resume(self, point: ResumePoint | None) -> None:
-        """Set where the resync starts: at the secondary's resume point if this write log has issued it, else `_since`.
+        """Set where the disk resync starts: at `point`, the secondary's stored progress, if it stems from this write
+        log. Otherwise the resync covers the writes after the write log's epoch `_since`.
 
-        Each session gets a new number, so a write log that was restored or cloned does not recognize later points.
+        Each session gets a random number, so a write log that was restored or cloned does not recognize later points.
         """
         regions = sum(map(self._write_log.regions, range(self._write_log.disks)))
         sessions, spans = self._write_log.sessions, [Span(regions, self._since)]
@@ -170,7 +173,9 @@ class DiskCapture:
         self._changed = True  # remember the epoch after the resync even if nothing differs
 
     def pause_at(self, left: int, max_copy: int = 0) -> None:
-        """Pause the resync when `left` bytes remain, and its copy after a further `max_copy` bytes. 0: no limit."""
+        """Limit the speed of the disk resync: make it pause once only `left` bytes remain, and stop copying after about
+        `max_copy` further bytes. The next call replaces both limits. 0 disables either.
+        """
         self._resync.pause_at(left, max_copy)
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
@@ -220,7 +225,7 @@ class DiskCapture:
         return sum(frame.payload.nbytes for frame in frames)
 
     def _account(self, pieces: Sequence[memoryview], skipped: Iterable[RegionSet]) -> None:
-        """Remove the regions that a part completes from `_unsent`, as the secondary does when it receives the part.
+        """Remove the regions that a part completes from `_unsent`, the regions that the resync still has to send.
 
         `pieces` are the part's writes, and `skipped` the regions that it lists as holes or unchanged.
         """
@@ -234,7 +239,7 @@ class DiskCapture:
                 self._unsent.written(*extent)
 
     def _repeat_copy(self) -> None:
-        """Request another copy of the announced regions that are in no part, because their copy was cancelled."""
+        """Restart the cancelled copy of the regions that the resync has announced to the secondary, but not sent."""
         with suppress(HypervisorError):  # the guest has ended, or the next part repeats the request
             for regions in self._unsent.sets():
                 self._disks.copy(regions)
@@ -288,7 +293,7 @@ class DiskCapture:
         self._tracking.narrow(synced.session.hex(), synced.epoch, written)
 
     def close(self) -> None:
-        """Keep a delayed call on the disk thread from reading the write log, which is about to be unmapped."""
+        """Stop background jobs from reading the write log. Call this before the write log is unmapped."""
         with self._closing:
             self._is_closed = True
 
@@ -318,7 +323,9 @@ def _resync_frames(
     unchanged: Sequence[tuple[int, int, bytes]],
     key: DigestKey,
 ) -> list[Frame]:
-    """Return the frames that list a resync's regions: those `announced`, the common `holes`, and the `unchanged`."""
+    """Return the protocol frames that notify the secondary of a resync's regions: those that it is going to cover
+    (`announced`), those that are `holes` on both hosts, and those with equal checksums (disk, region, digest).
+    """
     payloads = [(Kind.RESYNC, each.pack()) for each in announced] + [(Kind.HOLES, each.pack()) for each in holes]
     if unchanged:
         payloads.append((Kind.UNCHANGED, b"".join(UNCHANGED_ENTRY.pack(*each) for each in unchanged)))

@@ -38,7 +38,7 @@ class RegionChecksums(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LocalChecksums:
-    """The result of the disk thread's read for one comparison. The epoch loop passes it to on_local()."""
+    """The checksums or common holes that a background read has found, for RegionComparer.on_local()."""
 
     number: int
     found: list[RegionChecksums] | RegionSet  # for the callback of compare() or find_holes()
@@ -75,7 +75,9 @@ class RegionComparer:
         self._request(RegionsRequest(0, disk, first, count), callback)
 
     def find_holes(self, disk: int, first: int, callback: Callable[[RegionSet], None]) -> None:
-        """Find which of WINDOW regions from `first` are holes on both hosts, and pass them to `callback`."""
+        """Start to find the regions that are holes on both hosts, among the WINDOW regions of `disk` from `first` on.
+        `callback` later receives them.
+        """
         self._request(HolesRequest(0, disk, first), callback)
 
     def _request(self, request: RegionsRequest | HolesRequest, callback: Callable[[Any], None]) -> None:
@@ -90,7 +92,10 @@ class RegionComparer:
         self._answered.clear()
 
     def on_remote(self, reply: RegionsReply | HolesReply, key: DigestKey) -> None:
-        """Accept the secondary's reply, and start the local read. `key` is the session's."""
+        """Take the secondary's checksums or holes for some regions, and start to read the same regions on this host.
+
+        `key` is the session's digest key. An outdated or malformed reply is ignored.
+        """
         for number, later in self._pending.items():  # the secondary serves them in order
             if number > reply.number:
                 later.waits_since = self._clock() / 1e9
@@ -112,14 +117,15 @@ class RegionComparer:
         self._jobs.submit(lambda: LocalChecksums(reply.number, read()))
 
     def on_local(self, result: LocalChecksums) -> None:
-        """Accept the result of the local read, and complete the comparison."""
+        """Pass the result of a comparison of regions to the callback that requested it, unless it was cancelled."""
         self._answered.discard(result.number)
         if pending := self._pending.pop(result.number, None):
             pending.callback(result.found)
 
     def tick(self) -> None:
-        """Repeat requests that have timed out. Each gets a new number, because the secondary checks an UNCHANGED entry
-        against its latest reply.
+        """Repeat the requests for checksums or holes that the secondary has not answered in time.
+
+        Each gets a new number, because the secondary verifies a region that is skipped against its latest reply.
         """
         now = self._clock() / 1e9
         for number, pending in [*self._pending.items()]:

@@ -38,9 +38,9 @@ _Result = TypeVar("_Result")
 
 
 class InheritanceSender:
-    """Creates the BITMAPS frames, which pass the change logs' bitmaps for other hosts on to the secondary.
+    """Passes on to the secondary which disk regions the guest's other hosts lack, according to the change logs.
 
-    Only the epoch loop's thread may call the methods.
+    After a change of the owner, those hosts then still need only these regions. Epoch loop thread only.
     """
 
     def __init__(self, trackers: Mapping[int, Tracker], run: Callable[[Callable[[], None]], None]) -> None:
@@ -51,7 +51,9 @@ class InheritanceSender:
         self.restart("")
 
     def restart(self, session: str) -> None:
-        """Start the transfer of the bitmaps again, because `session` begins or parts were discarded. "": send none."""
+        """Start over with sending the change logs' bitmaps to the secondary of `session`, because that session begins
+        or parts were discarded. If `session` is empty, nothing is sent.
+        """
         self._peer = peer_bitmaps.peer_of(session) if self._trackers else ""
         self._due_ns = 0  # of the next poll
         self._marked: _Points = frozenset()  # as of the last marker

@@ -40,16 +40,16 @@ class LearnerSource(Protocol):
     is_running: bool
 
     def verify(self) -> None:
-        """Raise unless the volumes still have the copy that `record` describes."""
+        """Raise CheckpointdError unless the volumes still hold the guest's data that its ownership record describes."""
 
     def volume(self, disk: int) -> tuple[Path, SyncSource]:
         """Return a path that opens the volume of a disk, and its sync points."""
 
     def content(self, extents: Extents) -> Mapping[str, ContentReport]:
-        """Return checksums of the volumes at `extents`, for a ContentRequest. See start_gate.read_content()."""
+        """Return the checksums of `extents` of the volumes, by disk, for the learner's containment check."""
 
     def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
-        """Add the blocks of a disk that the guest has written to `blocks`. With `clear`, clear their marks."""
+        """Add the blocks of `disk` that are marked as written by the guest to `blocks`. `clear` resets those marks."""
 
 
 class RunningSource:
@@ -95,7 +95,7 @@ class RunningSource:
 
 
 class StoppedSource:
-    """The disks of a stopped guest as the source of a learner's copy. It cannot boot in the term of `record`."""
+    """The disks of a stopped guest as the source of a learner's copy. The guest cannot boot in the copy's term."""
 
     is_running = False
 
@@ -203,9 +203,8 @@ class SourceDisk(Closing):
         self.written = bytes(written)
 
     def advance_baseline(self, point: SyncPoints) -> Baseline:
-        """Return the learner's next baseline: `point`, with the missing and the written regions as dirty.
-
-        The learner stores it once it has all data of the earlier rounds.
+        """Return the baseline that the learner stores next, once it has all data sent so far: its volume equals
+        `point`, except in the regions that are not copied yet or that the guest has written since.
         """
         dirty = RegionBitmap(self.number)
         for some in (*self.missing.sets(), *split(self.number, self.written)):

@@ -47,7 +47,10 @@ class StorageMonitor:
         self._probe.close()
 
     def observe(self) -> None:
-        """Read the state of the guest's I/O if that is due. Epoch loop thread only. Raises HypervisorError."""
+        """Update whether the guest's disk I/O has stalled or failed, at most once per OBSERVE_INTERVAL_NS.
+
+        Epoch loop thread only. Raises HypervisorError.
+        """
         if (now_ns := self._clock()) >= self._due_ns:
             self._due_ns = now_ns + OBSERVE_INTERVAL_NS
             if self._guest_error is None or self._disks.retries_errors:
@@ -60,17 +63,19 @@ class StorageMonitor:
         return io_stall.is_waiting(self._guest_stall)
 
     def responds(self) -> bool:
-        """Return whether the volumes have passed the last probe, and no request has failed or waits. Thread-safe."""
+        """Return whether the guest's volumes work now: they have passed their last probe, report no I/O error, and have
+        no request that has been stalled for io_stall.WAITING seconds. Thread-safe.
+        """
         return self._guest_error is None and self._probe.evidence().ok and not io_stall.is_waiting(self._longest)
 
     @property
     def has_error(self) -> bool:
-        """Whether the last reading has found an error of the guest's I/O."""
+        """Whether a volume of the guest had an I/O error, as of the last observe()."""
         return self._guest_error is not None
 
     @property
     def stall(self) -> io_stall.Stall | None:
-        """The I/O that hangs, if any. Thread-safe."""
+        """The longest stall of I/O to the guest's volumes if it counts as a hang, else None. Thread-safe."""
         stall = self._longest
         return stall if stall and stall.hung else None
 
@@ -99,8 +104,8 @@ class VolumePathMonitor:
     def __init__(
         self, volumes: Mapping[str, OpenVolume], run: Callable[[Callable[[], None]], None], alarm: Callable[[], object]
     ) -> None:
-        """Run the first check. `volumes`: by disk. `run` executes the later ones on another thread, because they wait
-        for storage. `alarm` is called for each new problem.
+        """Check at once that the path of each of `volumes` (by disk) still names it. `run` executes the later checks on
+        another thread, because they wait for storage. `alarm` is called for each new problem.
         """
         self.problem: Problem | None = None  # the result of the last check; any thread may read it
         self._volumes = volumes

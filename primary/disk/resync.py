@@ -90,10 +90,10 @@ class DiskResync:
         return skipped
 
     def start(self, since: int) -> list[RegionSet]:
-        """Start the resync, and return the regions to compare or copy, apart from those of a copy that continues.
+        """Start the resync, and return the regions that it newly has to compare or copy.
 
         It covers what was written after the write log's epoch `since`, and the rest of the previous resync. If `since`
-        is 0, it continues at the session's resume point, if any. Call WriteLog.start() first. Raises HypervisorError.
+        is 0, it continues from the progress given to reset(). Call WriteLog.start() first. Raises HypervisorError.
         """
         self._disks.watch()
         self._forget_results()
@@ -168,14 +168,16 @@ class DiskResync:
         self._find_holes()
 
     def pause_at(self, left: int, max_copy: int = 0) -> None:
-        """Pause the resync when `left` bytes remain, and its copy after a further `max_copy` bytes. 0: no limit."""
+        """Limit the speed of the resync: make it pause once only `left` bytes remain, and stop copying after about
+        `max_copy` further bytes. The next call replaces both limits. 0 disables either.
+        """
         self._pause_at = left
         is_limited = 0 < max_copy < self._write_log.ring_bytes // 2  # otherwise the ring limits it
         copy_left = self._write_log.copy_left - max(max_copy, REGION_BYTES) if is_limited else 0
         self._write_log.pause_copy_at(max(0, left - REGION_BYTES * self._unsettled, copy_left))
 
     def advance(self) -> None:
-        """Start further comparisons, up to the AHEAD limit."""
+        """Start to compare the checksums of further regions, until AHEAD regions are being compared or copied."""
         if not self._unsettled:
             return
         self._comparer.tick()

@@ -87,7 +87,10 @@ class Scrub:
         self._in_progress = False
 
     def poll(self, synced: DurableEpoch, now: float, *, output_waiting: bool) -> Findings:
-        """Start a comparison if one is due. Return the mismatches confirmed since the last call. `now` is in s."""
+        """Start to compare further regions if that is due, and return the mismatches confirmed since the last call.
+
+        `synced`: the secondary's last durable epoch. `now` is in seconds. `output_waiting` delays the comparison.
+        """
         self._now = now
         self._comparer.tick()
         if self._suspects and (stall := self._disks.stall()) and stall.hung:  # a write may be in flight for any time
@@ -98,7 +101,7 @@ class Scrub:
         return found
 
     def _begin(self, synced: DurableEpoch, now: float) -> None:
-        """Recheck mismatches that are due, or compare the next regions."""
+        """Start one comparison: of regions whose mismatch is due for confirmation, or else of the next in the cycle."""
         due = next((region for region, known in self._suspects.items() if known.recheck_at <= now), None)
         self._in_progress = True
         if due is not None:
@@ -118,7 +121,7 @@ class Scrub:
         self._compare_next(synced, now)
 
     def _compare_next(self, synced: DurableEpoch, now: float) -> None:
-        """Skip the holes at `_next`, and compare the regions that follow them in the same window."""
+        """Move the scrub's position past any known holes, and start to compare up to BATCH regions from there."""
         (disk, at), rest = self._next, self._holes.lstrip(b"\1")
         first, count = at + len(self._holes) - len(rest), min(BATCH, len(rest))
         end, self._holes = first + count, rest[count:]
@@ -146,7 +149,10 @@ class Scrub:
                 self._evaluate(region, each, mismatch, synced.closed)
 
     def _evaluate(self, region: Region, found: RegionChecksums, earlier: Mismatch | None, closed: int) -> None:
-        """Process the checksums of a region that has no writes after the write log epoch `closed`."""
+        """Classify a region as identical, suspect, differing or unreadable from both hosts' checksums, and record that.
+
+        `earlier`: its unconfirmed mismatch, if any. The region has no writes after the write log's epoch `closed`.
+        """
         readable = found.remote != UNREADABLE
         if found.local and readable:
             self._unreadable.discard(region)

@@ -74,8 +74,8 @@ class ChangeTracking:
             self._submit(lambda disk, tracker: tracker.log.follow(tracker.era_file, session, remote.get(disk)))
 
     def dirty(self, disk: int) -> bytes | None:
-        """Return the bitmap of the regions in which the secondary's volume can differ from a disk; None: unknown. Call
-        Disks.watch() first, so that later writes are recorded.
+        """Return the bitmap of the regions of `disk` that may differ on the secondary, according to the change logs.
+        None: that is unknown. Call Disks.watch() first, so that later writes are recorded.
         """
         tracker, remote = self._trackers.get(disk), self._remote.get(disk)
         if tracker is None or remote is None:

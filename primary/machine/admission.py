@@ -31,7 +31,7 @@ class Admission:
         self._backoff_ns = 0
 
     def sampled(self, nbytes: int, now: int) -> None:
-        """Record what the running guest has written in BURST_NS."""
+        """Record a sample of the guest's write burst: it has dirtied `nbytes` in BURST_NS, about one request's time."""
         if nbytes >= self._sampled[0] or now >= self._sampled[1]:
             self._sampled = nbytes, now + PEAK_NS
 

@@ -22,7 +22,7 @@ class TokenBucket:
         self.ready_at = now
 
     def charge(self, cost_ns: int, share: float, now: int) -> None:
-        """Deduct `cost_ns`, and update `ready_at`. The bucket refills at the rate `share`, which must be positive."""
+        """Deduct `cost_ns`, and set `ready_at`, the end of the debt. The bucket refills at the rate `share` > 0."""
         self.ready_at = round(
             min(max(self.ready_at + cost_ns / share, now - self._burst_ns / share), now + MAX_DEBT_NS)
         )

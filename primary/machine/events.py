@@ -44,7 +44,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class FitnessChanged:
-    """The fitness of this host or of the secondary's has changed, or its evidence has become too old."""
+    """The fitness of this host or of the secondary's host has changed, possibly because its evidence has expired."""
 
     own: Fitness
     peer: Fitness
@@ -130,14 +130,14 @@ class GuestSuspended:
 
 @dataclass(frozen=True, slots=True)
 class ArenaOverflow:
-    """The dirty pages did not fit the arena. Nothing is staged, the guest runs, and every dirty bit is pending."""
+    """A checkpoint's dirty pages did not fit the arena. Nothing is staged, the guest runs, and the pages stay dirty."""
 
     dirty: int
 
 
 @dataclass(frozen=True, slots=True)
 class StageFailed:
-    """A hypervisor call failed during a capture. Nothing is staged, the guest runs, and every dirty bit is pending."""
+    """A hypervisor call failed during a capture. Nothing is staged, the guest runs, and all dirty pages stay dirty."""
 
     error: str
     pause_ns: int = 0  # how long the guest was suspended
@@ -146,8 +146,8 @@ class StageFailed:
 
 @dataclass(frozen=True, slots=True)
 class WriteLogOverflow:
-    """Disk writes have outrun replication, so the written regions need a resync. Result of CaptureDisks, Precopy or
-    Checkpoint. Nothing is staged, and every dirty bit is pending.
+    """The write log has overflowed, so the written regions need a resync. Result of CaptureDisks, Precopy or
+    Checkpoint. Nothing is staged, and all dirty pages stay dirty.
     """
 
 
@@ -169,9 +169,9 @@ class VolumeFailed:
 
 @dataclass(frozen=True, slots=True)
 class SuspendDelayed:
-    """The guest has acknowledged a suspend request, but has refused it or not served it in time. Result of Checkpoint:
-    nothing is staged, and every dirty bit is pending. The event recurs whenever `state` changes. A suspended guest is
-    resumed after the event's instructions.
+    """The guest has refused a suspend request, or has not served it in time. Result of Checkpoint: nothing is staged,
+    and all dirty pages stay dirty. The event recurs whenever the request's `state` changes. If the guest has suspended
+    late, the driver resumes it after executing the instructions for this event.
     """
 
     state: SuspendState
@@ -202,7 +202,7 @@ class ColoUseChanged:
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """The secondary has confirmed the arrival of every frame that was sent of the part, but not acked it yet."""
+    """All that was sent of a part has arrived at the secondary, but is not acked yet. Result of SendPart."""
 
     epoch: int
     part: int
@@ -236,7 +236,7 @@ class FramesMissing:
 
 @dataclass(frozen=True, slots=True)
 class Deferred:
-    """The secondary defers a part until it has memory or has finished a long commit. It is still making progress."""
+    """The secondary cannot accept a part yet, because it lacks memory or is in a long commit. It has not failed."""
 
     epoch: int
     part: int
@@ -251,7 +251,7 @@ class ReplicaRejected:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDropped:
-    """The secondary has no replica, for example because it needs the space for a large epoch. This is repeated."""
+    """The secondary reports that it has dropped its replica, as for the space of a large epoch. The report recurs."""
 
     epoch: int  # the last one that it had acknowledged in this session, or 0
 
@@ -296,7 +296,7 @@ class GuestEnded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestProbed:
-    """Whether the guest is alive or has ended. Result of ProbeGuest. If its host does not respond, both are False."""
+    """The result of ProbeGuest: whether the guest is `alive`, or has `ended`. Both are False if that is unknown."""
 
     alive: bool  # see Domain.is_alive()
     ended: bool  # see Domain.ended()
@@ -348,7 +348,7 @@ class HandoverNotStored:
 
 @dataclass(frozen=True, slots=True)
 class HandoverPending:
-    """The secondary's reply to a handover is undecided: the guest does not run there now, but may start or have run."""
+    """The secondary has not decided on a handover: the guest does not run there now, but may start or may have run."""
 
     problem: Problem | None
 
@@ -379,7 +379,7 @@ class DetachRequested:
 
 @dataclass(frozen=True, slots=True)
 class BacklogCounted:
-    """The driver has counted the guest's writes that are not yet captured. This is due at FlowControl.count_at."""
+    """The driver has counted the dirty pages and disk writes that are not yet captured, as flow control requested."""
 
     dirty: int  # pages
     writes: int  # bytes of disk writes
@@ -387,14 +387,14 @@ class BacklogCounted:
 
 @dataclass(frozen=True, slots=True)
 class BurstSampled:
-    """The driver has counted the pages dirtied since the last pre-copy part. This is due at FlowControl.sample_at."""
+    """The driver has counted the pages dirtied shortly after a pre-copy part, to measure the guest's write bursts."""
 
     pages: int
 
 
 @dataclass(frozen=True, slots=True)
 class OutputWaiting:
-    """A packet waits for the next checkpoint. See Scheduler.output_waits()."""
+    """The guest has sent a packet, which stays buffered until the next checkpoint. The scheduler may start it early."""
 
     sent_ns: int  # when the guest has sent the newest one
     busy: bool = False  # the guest may be working on a further reply
@@ -436,14 +436,14 @@ PrimaryEvent = (
 
 @dataclass(frozen=True, slots=True)
 class SendHello:
-    """Send HELLO in the current session. Result: HelloAcked or Refused."""
+    """Send HELLO, to open or resume the current session. Result: HelloAcked or RefusedReceived."""
 
     resume: bool  # the secondary has accepted this session before
 
 
 @dataclass(frozen=True, slots=True)
 class NewSession:
-    """Start a new session, and send HELLO. Result: HelloAcked or Refused."""
+    """Start a new session, and send HELLO. Result: HelloAcked or RefusedReceived."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -526,7 +526,7 @@ class SendPart:
 
 @dataclass(frozen=True, slots=True)
 class AbortSend:
-    """Skip the remaining frames of the part that is being sent, except PART_END. Sent still follows."""
+    """Stop sending a part: skip its remaining data, and send only its end marker. The event Sent still follows."""
 
     epoch: int
     part: int
@@ -578,19 +578,19 @@ class UnplugOutput:
 
 @dataclass(frozen=True, slots=True)
 class ProbeGuest:
-    """Query the guest's host, immediately before a step that cannot be undone. Result: GuestProbed."""
+    """Check whether the guest is still alive, immediately before a step that cannot be undone. Result: GuestProbed."""
 
 
 @dataclass(frozen=True, slots=True)
 class SendInvalidate:
-    """Ask the secondary to invalidate its replica. Result: Invalidated."""
+    """Ask the secondary to invalidate its replica. Result: InvalidatedReceived."""
 
     reason: Problem
 
 
 @dataclass(frozen=True, slots=True)
 class SendEnd:
-    """Report the guest's end, so that the secondary invalidates its replica. Result: Invalidated."""
+    """Report the guest's end, so that the secondary invalidates its replica. Result: InvalidatedReceived."""
 
     reason: EndReason
     disks: bool = False  # the secondary has all of the guest's disk writes

@@ -54,7 +54,9 @@ class ExitStatus:
         return NextAction.AWAIT_REBOOT if self.guest is EndReason.REBOOT else NextAction.EXIT
 
     def is_deliberate(self, *, stop_requested: bool) -> bool:
-        """Return whether an operator has ended protection or the guest, so that no host is expected to report it."""
+        """Return whether the primary exits on purpose: the operator has stopped it (`stop_requested`), or the guest was
+        powered off, destroyed or moved.
+        """
         by_operator = stop_requested or self.guest in (EndReason.POWEROFF, EndReason.DESTROYED, EndReason.MOVED)
         return by_operator and self.next_action(stop_requested=stop_requested) is NextAction.EXIT
 

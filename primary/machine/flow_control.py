@@ -156,7 +156,7 @@ class FlowControl:
         return now - since + frozen_ns
 
     def is_in_control(self, now: int) -> bool:
-        """Return whether the backlog is held to the window, so that the epoch completes if the secondary advances."""
+        """Return whether flow control limits the backlog to the window, so that the guest cannot outrun replication."""
         return self._ceiling is None and now >= self._limited_until
 
     def status(self, now: int) -> ThrottleStatus | None:
@@ -189,12 +189,14 @@ class FlowControl:
 
     @property
     def due_at(self) -> int:
-        """The time at which a full backlog requires a checkpoint or the throttle. NEVER: not full, or suspended."""
+        """The time from which an excessive backlog needs a checkpoint or a throttle. NEVER while the backlog is within
+        its limit, or the guest is suspended.
+        """
         return self._run_until if self.is_full and not self.is_suspended else NEVER
 
     @property
     def suspend_at(self) -> int:
-        """The time from which the guest may be throttled: `due_at`, or later if --max-throttle requires it."""
+        """The time from which the guest is throttled for its backlog, as --max-throttle allows, or NEVER."""
         return max(self.due_at, self._allowed_from) if self._policy.max_throttle else NEVER
 
     def checkpoint_at(self, scheduled: int) -> int:
@@ -229,9 +231,9 @@ class FlowControl:
 
     @property
     def resume_at(self) -> int:
-        """The time at which the throttled guest must be resumed, or NEVER.
+        """The time at which the throttled guest must be resumed. NEVER: it runs, or no such time is known yet.
 
-        Once its checkpoint is taken, the guest is resumed so that its next run spans the ack.
+        After its checkpoint, it is resumed shortly before the expected ack, to serve the requests that follow the ack.
         """
         if self._suspended_ns is None:
             return NEVER
@@ -248,11 +250,10 @@ class FlowControl:
         return min(self.window.drained_at + RUN_AFTER_ACK_NS - self._run_ns, latest)
 
     def runs_before_checkpoint(self, now: int) -> bool:
-        """Return whether to resume a guest that has long been suspended while the last parts of a sync are sent.
+        """Return whether to let a throttled guest run once more before the checkpoint that ends a sync.
 
-        The next checkpoint starts to buffer the output, so a client would otherwise wait for those three parts, and
-        then for two epochs. The guest is not resumed if its last run has made pre-copy necessary again: so would the
-        next, and the sync would never end.
+        True if it has long been suspended, because that checkpoint starts to buffer output, and so prolongs the wait of
+        its clients. False if its last run dirtied more than a checkpoint can take, because the sync would never end.
         """
         is_due = self._ceiling is None and self._run_ns is None and not self._began_oversized
         return is_due and now - (self._suspended_ns or now) > MAX_DELAY_SHARE * self.window.limit_ns
@@ -284,9 +285,9 @@ class FlowControl:
         self.admission.sampled(pages * PAGE_SIZE * BURST_NS // max(now - self.precopy_ns, BURST_NS), now)
 
     def write_log_full(self) -> None:
-        """Record that the write log is filling up, so that the backlog counts as full until the next checkpoint.
+        """Record that the write log is filling up, so that the backlog counts as over its limit until a checkpoint.
 
-        Parts that carry only disk writes do not end this. The call has no effect while the window is not the limit.
+        This has no effect while pre-copy is still reducing the backlog, or while throttling is interrupted.
         """
         self._log_full = self._ceiling is None
 
@@ -349,7 +350,7 @@ class FlowControl:
         self.window.set_clients(has_clients=True)  # the output of a sync may not be buffered, and is then not seen
 
     def catch_up(self) -> None:
-        """Make the window the limit again at once, so that the guest stays suspended until all its backlog is sent.
+        """Lower the backlog's limit to the window at once, so that the guest stays suspended until its backlog is sent.
 
         This is called while output is buffered, when clients wait anyway. It does nothing if the transfer would take
         too long, or if the dirty log was lost.
@@ -359,10 +360,10 @@ class FlowControl:
             self._ceiling = None
 
     def check_suspension(self, now: int, *, in_sync: bool) -> None:
-        """Interrupt flow control if the guest's suspension has reached its share of --max-output-delay.
+        """Stop throttling the guest if it has been suspended for most of the time that --max-output-delay allows.
 
-        `in_sync`: a sync is in progress, and no replica depends on the throttle. Flow control is then also interrupted
-        before a suspension that is expected to reach that limit.
+        `in_sync`: a sync is in progress, and no replica depends on the throttle. Throttling then also stops before a
+        suspension that is expected to last that long.
         """
         limit_ns = self._policy.suspension_limit_ns
         if self.is_suspended and self.waited(0, now) > limit_ns:
@@ -380,7 +381,7 @@ class FlowControl:
     # ------------------------------------------------------------ the secondary
 
     def captured(self, now: int) -> None:
-        """Record a step of a capture as progress of replication, unless an earlier part still awaits its ack."""
+        """Record that a capture has advanced. That counts as progress of replication if no part awaits its ack."""
         if not self.window.parts:
             self.progress_ns = now
 

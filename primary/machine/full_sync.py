@@ -70,7 +70,7 @@ class FullSync:
             self._marks = ((self.left, now),) * 2
 
     def allow(self, rate: int | None, now: int) -> None:
-        """Set the sync's rate limit in bytes/s, and add the credit earned since the last call. Call before each part.
+        """Set the sync's rate limit in bytes/s, and update how many bytes it may send now. Call this before each part.
 
         A `rate` of 0 makes the sync wait, and None removes the limit.
         """
@@ -87,10 +87,10 @@ class FullSync:
         self._rate = rate
 
     def transmitted(self, total_ns: int, now: int) -> None:
-        """Exclude the time in which the link has carried parts from the time after which the sync counts as stalled.
+        """Postpone the time at which the sync counts as stalled, by as long as the link was busy since the last call.
 
-        `total_ns` is PrimaryMachine.transmitting_ns. Nothing is excluded while the sync repeats an earlier session's
-        work.
+        `total_ns`: the total time in which the link has carried parts. Nothing is postponed while the sync repeats an
+        earlier session's work.
         """
         if self._least_left is not None and self.left <= self._least_left:
             self._gained_ns = min(self._gained_ns + total_ns - self._transmitting_ns, now)
@@ -107,7 +107,7 @@ class FullSync:
 
     @property
     def disk_pause_at(self) -> int:
-        """The remaining bytes at which the disk resync has spent its rate credit, and must pause. 0: no pause."""
+        """The number of remaining bytes at which the disk resync must pause, to keep to its rate limit. 0: no pause."""
         return 0 if self._rate is None else max(0, self._disk_left - max(self._credit, 0))
 
     @property
@@ -117,7 +117,7 @@ class FullSync:
     # ------------------------------------------------------------ memory
 
     def precopied(self, staged: int, skipped: int, now: int) -> None:
-        """Record a pre-copy iteration, in pages. The `skipped` ones are zero, or the secondary has them."""
+        """Record a pre-copy part as progress: `staged` pages to send, and `skipped` ones that are zero or unchanged."""
         if self._memory_left:
             self._scanned += staged + skipped
             self._staged += staged

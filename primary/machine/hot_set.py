@@ -44,7 +44,8 @@ class HotSet:
     def checkpointed(self, dirty: int, written: int, uncached: int, mapping_fill: float = 0.0) -> None:
         """Record a checkpoint, and set `keep_log`: whether the next checkpoint leaves the dirty log uncleaned.
 
-        The arguments are the fields `dirty`, `pages`, `uncached` and `mapping_fill` of the event Staged.
+        `dirty`: its pages, including hot ones. `written`: those that have changed. `uncached`: those of `written` that
+        the delta cache lacked. `mapping_fill`: the share of --mapping-budget that the dirty pages need.
         """
         self._written = max(written, self._written // 2, 1)
         fits = dirty < self._max_pages and mapping_fill <= MAX_MAPPING_FILL
@@ -64,10 +65,9 @@ class HotSet:
         self.keep_log = fits and not is_stale and not self._is_above_mean(new, evicted)
 
     def _is_above_mean(self, new: int, evicted: int) -> bool:
-        """Return whether keeping the dirty log for one more epoch would cost more than the mean since it was cleaned.
-
-        The mean cost per epoch is then at its minimum, so it is time to clean. `new`: the pages that the last epoch has
-        added to the log. `evicted`: the hot pages that the delta cache has lost; sending one costs about a fault.
+        """Return whether another epoch without cleaning the dirty log would cost more than the mean epoch since the
+        last cleaning. Costs are page comparisons and page faults. `new`: the pages that the last epoch has added to the
+        log. `evicted`: the hot pages that the delta cache has lost; sending one costs about a fault.
         """
         if self._epochs == 1:
             return False

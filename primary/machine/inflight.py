@@ -36,7 +36,7 @@ class InFlightPart:
         return SendPart(self.arena, self.epoch, self.part, self.final, ranges)
 
     def restart_timers(self, now: int) -> None:
-        """Count the time until the next query, and the ack timeout, from now."""
+        """Restart this part's ack timeout, and the wait before the secondary is queried for its missing frames."""
         self.queried_ns = now
         if self.delivered_ns:
             self.delivered_ns = now
@@ -53,10 +53,10 @@ class InFlightPart:
         return is_progress
 
     def is_overdue(self, timeout_ns: int, allowance_ns: int, now: int) -> bool:
-        """Return whether this part's ack has timed out, `allowance_ns` plus `timeout_ns` after its delivery.
+        """Return whether this part's ack is overdue: `allowance_ns` plus `timeout_ns` have passed since its delivery.
 
-        The allowance is extra time for an overloaded secondary. What has elapsed of it stays granted even if
-        `allowance_ns` shrinks, because that happens as soon as the secondary recovers, which is before the ack.
+        `allowance_ns` is extra time for an overloaded secondary. It shrinks when the secondary recovers, which precedes
+        the ack, so a smaller value does not take back time that has already passed.
         """
         self.timeout_from_ns = max(self.timeout_from_ns, min(self.delivered_ns + allowance_ns, now))
         return now - self.timeout_from_ns > timeout_ns
@@ -67,10 +67,10 @@ class InFlightPart:
 
 
 class InFlightParts:
-    """The parts in flight, in the order of their capture. One is on the wire at a time.
+    """The parts that are staged and not yet acked, in the order of their capture. One is transmitted at a time.
 
-    That is the *head* (the oldest part), or the next part of its epoch while the secondary applies the head. Only the
-    head is queried and retransmitted.
+    That is the oldest part (the *head*), or the next part of its epoch while the secondary applies the head. Only the
+    head is ever retransmitted.
     """
 
     def __init__(self, arenas: int) -> None:
@@ -121,10 +121,9 @@ class InFlightParts:
         return True
 
     def acked(self, epoch: int, part: int, now: int) -> InFlightPart | None:
-        """Process the ack of a part: remove the oldest part, free its arena, and return it. None: no such part is sent.
+        """Remove and return the oldest part in flight, and free its arena, if the ack of `part` of `epoch` covers it.
 
-        Repeat the call until it returns None, because an ack also covers the part before, whose own ack may have been
-        lost.
+        Repeat the call until it returns None, because an ack also covers the preceding part, whose ack may be lost.
         """
         if self._sent(epoch, part) is None:
             return None

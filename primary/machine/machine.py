@@ -104,10 +104,10 @@ class PrimaryMachine:
         handed_over: e.SendHandover | None = None,
         last_yield: LastYield | None = None,
     ) -> None:
-        """`buffering`, `replicated`: an earlier engine has left output buffered, or may have left a replica.
-        `ungated`: the domain has bypassed the start gate, so the secondary may be running the guest.
-        `unprotected`: start in the state `unprotected`, for this reason. `term`: the guest's term on this host.
-        `handed_over`: an earlier engine's handover; start in the state `handed-over`. `last_yield`: see YieldPolicy.
+        """`buffering`, `replicated`: an earlier engine has left output buffered, or may have left a replica. `ungated`:
+        the domain has bypassed the start gate, so the secondary may be running the guest. `unprotected`: start in the
+        state `unprotected`, for this reason. `term`: the guest's term on this host. `handed_over`: an earlier engine's
+        handover; start in that state. `last_yield`: what has moved the guest here.
         """
         self.policy = policy
         self._arbiter = arbiter
@@ -167,7 +167,7 @@ class PrimaryMachine:
 
     @property
     def expects_replica(self) -> bool:
-        """Whether the secondary has reported a complete epoch, and not its loss. Any thread may read this."""
+        """Whether the secondary should have a replica: it has reported one, and not its loss. Thread-safe."""
         return self.acked_epoch is not None or self._earlier_epoch is not None
 
     @property
@@ -190,7 +190,7 @@ class PrimaryMachine:
 
     @property
     def suspend_problem(self) -> Problem | None:
-        """Why the guest does not suspend for the checkpoint that is due. None if it is flushing its disk writes."""
+        """Why the guest does not suspend for a checkpoint. None: it does, or it only has to flush its disk writes."""
         return self._next.suspend.problem if self.state in REPLICATING and not self._next.is_flushing else None
 
     @property
@@ -253,9 +253,9 @@ class PrimaryMachine:
 
     @property
     def sync_delay_ns(self) -> int:
-        """How late the secondary's recent replies were, during a sync without buffered output; otherwise 0.
+        """The ns by which the secondary's recent replies were late, and by which a sync delays its repeated requests.
 
-        The sync repeats its requests that much later.
+        0 unless a sync is in progress without buffered output.
         """
         tick, _ = self._last_tick
         replies = self._now - tick.last_contact_ns <= self.policy.ack_timeout_ns
@@ -512,7 +512,7 @@ class PrimaryMachine:
             self._emit(e.SendHello(resume=True))
 
     def _check_connecting(self, last_contact_ns: int) -> None:
-        """Set `peer_lost` if the secondary accepts no session in time. It gets longer while no output is buffered."""
+        """Set `peer_lost` if the secondary accepts no session in time. Buffered output shortens that timeout."""
         factor = BLOCKED_CONNECT_TIMEOUT_FACTOR if self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
         waited_ns = self._now - max(self._connecting_ns, last_contact_ns)
         self.peer_lost |= self._retry_ns is not None or waited_ns > factor * self.policy.peer_timeout_ns
@@ -628,9 +628,9 @@ class PrimaryMachine:
     def _next_arena(self) -> int | None:
         """Return the arena for the next part. None: no part may be captured now.
 
-        The checkpoint that ends a full sync waits until all pre-copy parts are acked. It starts output buffering, and
-        those parts may take a minute on a slow link. A disk resync also waits, because its start discards the write log
-        records from which the parts are sent.
+        Some captures wait until all earlier parts are acked. The checkpoint that ends a full sync does, because it
+        starts to buffer output, and those parts may take a minute on a slow link. So does the start of a disk resync,
+        because it discards the write log records from which they are sent.
         """
         ends_full_sync = self.acked_epoch is None and self._next.phase is CapturePhase.CHECKPOINT
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
@@ -664,7 +664,7 @@ class PrimaryMachine:
                 self._emit(e.Warn(problem))
 
     def _resume_if_due(self) -> None:
-        """Resume a throttled guest when its suspension is due to end, or can no longer lead to a checkpoint."""
+        """Resume a throttled guest when flow control ends its suspension, or if no checkpoint can follow any more."""
         ends = self._invalidation or self.state is PrimaryState.STOPPED or self._next.phase is CapturePhase.DRAIN
         if ends or self._capture_stopped:
             self.flow.interrupt()
@@ -819,7 +819,7 @@ class PrimaryMachine:
         return self.flow.waited(self._switchover.waited(reply_ns, self._now), self._now)
 
     def _stall_ns(self, part: InFlightPart | None) -> int:
-        """Return for how long the secondary has delayed a part: the wait for its ack, or the time without progress."""
+        """Return the longer of the ns since `part` awaits its ack, and since replication advanced. 0: no part."""
         return self._now - min(self.flow.progress_ns, part.awaited_ns or self._now) if part else 0
 
     def _check_output_delay(self, waiting_ns: int) -> None:
@@ -864,9 +864,9 @@ class PrimaryMachine:
         self._emit(e.ProbeGuest() if isinstance(pending.request, e.SendInvalidate) else pending.request)
 
     def _send_invalidate(self, *, guest_alive: bool) -> None:
-        """Send the pending INVALIDATE if the guest is alive. Otherwise the replica may be the only remaining copy.
+        """Send the pending INVALIDATE, but only if `guest_alive`: otherwise the replica may be the only remaining copy.
 
-        In that case a later tick probes the guest again.
+        If nothing is sent, a later tick checks the guest again.
         """
         pending = self._shutdown or self._invalidation
         assert pending is not None, "the result of ProbeGuest is the next event"
@@ -892,7 +892,7 @@ class PrimaryMachine:
 
     @property
     def _replica_epoch(self) -> int | None:
-        """The epoch from which the connected secondary could continue the guest, once no part is in flight."""
+        """The epoch from which the secondary could continue the guest once no part is in flight, or None."""
         ends = self._next.phase is CapturePhase.DRAIN and not self._yield.end_deferred
         return (self.acked_epoch or self._earlier_epoch) if self.state in REPLICATING and not ends else None
 
@@ -908,7 +908,7 @@ class PrimaryMachine:
         self._send_request(handover)
 
     def _dispatch_handed_over(self, event: e.ProtectionEvent, handover: PendingHandover) -> None:
-        """Process an event in the state `handed-over`, which only the secondary's reply or an override can undo.
+        """Wait for the outcome of a handover: repeat its request, and exit or take the guest back as `event` requires.
 
         The events that normally end a session are ignored. The secondary may have run the guest and replied to clients,
         so not even a fence allows this host to continue. INVALIDATE and END could destroy the only copy.
@@ -956,7 +956,9 @@ class PrimaryMachine:
     def _abort(
         self, cause: Problem, exit_code: int = ProtectionLostError.exit_code, *, in_session: bool = False
     ) -> None:
-        """Stop, because the guest can no longer be protected. If the replica is the better copy, yield instead."""
+        """Stop the engine with an alarm, because of `cause`. If this host's storage or device model has failed, keep
+        the replica for a yield instead. `in_session`: notify the secondary even if it has no replica.
+        """
         if self.keeps_replica:
             self._yield.stop_capture()
             return
@@ -1047,7 +1049,7 @@ class PrimaryMachine:
     # ------------------------------------------------------------ primitives
 
     def _enter(self, state: PrimaryState, reason: Problem | None) -> None:
-        """Change the state, and reset what the new state does not allow (states.py). No other method changes it."""
+        """Change to `state`, and cancel the pending requests and parts that it does not allow. Use no other way."""
         if state is not PrimaryState.PROTECTED and reason is not None:
             self._switchover.cancel(reason, self._now)
         self._handover = None
@@ -1083,7 +1085,7 @@ class PrimaryMachine:
         self._alarmed.add(type(event))
 
     def _facts(self) -> dict[str, bool]:
-        """Return the current values of the facts in states.py."""
+        """Return the conditions that each state requires to be true or false (states.py), with their current values."""
         return {
             "peer up": self.peer_up,
             "invalidation pending": self._invalidation is not None,
@@ -1097,7 +1099,7 @@ class PrimaryMachine:
         }
 
     def _check_invariants(self) -> None:
-        """Check the facts that states.py requires of the current state, and recover if a bug has violated one.
+        """Check that the machine's variables are consistent with its state, and recover if a bug has violated that.
 
         The recovery drops the current event's instructions, and starts a new session. Output counts as buffered until
         the secondary reports that it has no replica.

@@ -37,7 +37,7 @@ class StallTimer:
         self._progress_ns = max(self._progress_ns, now)
 
     def extend(self, time_ns: int) -> None:
-        """Move the deadline by `time_ns`, which may be negative."""
+        """Postpone the expiry of --stall-timeout by `time_ns`, which may be negative."""
         self._progress_ns += time_ns
 
     def suspend(self, now: int) -> None:
@@ -55,7 +55,7 @@ class StallTimer:
 
 
 class CapturePhase(Enum):
-    """How the next part is captured."""
+    """What the next part contains: nothing yet, disk writes, pre-copy pages, or a checkpoint."""
 
     WAITING = auto()  # no capture: there is no session, or the secondary's digests are outstanding
     DISKS = auto()  # only disk writes, while the guest runs. A resync can take hours, and memory follows it
@@ -110,12 +110,17 @@ class NextEpoch:
         return min(self.flow.resume_at, max(self.flow.suspend_at, self.suspend.retry_at or 0))
 
     def must_suspend(self, now: int, *, has_arena: bool) -> bool:
-        """Return whether to throttle the guest now. After a delayed suspend, never before the retry is due."""
+        """Return whether to throttle the guest now. `has_arena`: an arena is free, so a checkpoint may do instead.
+
+        After the guest has failed to suspend, this returns False until the retry is due.
+        """
         can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
         return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
 
     def check_backlog(self) -> None:
-        """Return to pre-copy if the checkpoint that ends a sync could take more pages than its clients can wait for."""
+        """Go back to pre-copy if the guest is not throttled, and a checkpoint that fills an arena would take too long
+        for --max-output-delay. Call this during a sync.
+        """
         if self.phase is CapturePhase.CHECKPOINT and self.flow.is_interrupted:
             most_ns = self.flow.window.transfer_ns(self._policy.arena_pages * PAGE_SIZE)
             if most_ns > self._policy.suspension_limit_ns:
@@ -131,7 +136,7 @@ class NextEpoch:
         return since is not None and now - since > self._policy.ack_timeout_ns
 
     def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
-        """Replace the policy. A backoff ends, because the new options may have removed its cause."""
+        """Apply a reloaded policy. Any delay of the next capture ends, because its cause may have been removed."""
         self._not_before = min(self._not_before, now)
         self._policy, self.stall.limit_ns = policy, policy.stall_timeout_ns
         self.scheduler.reconfigure(policy.interval, now)
@@ -166,7 +171,7 @@ class NextEpoch:
         self.flow.interrupt()
 
     def skip_to(self, number: int) -> None:
-        """Raise the epoch number to `number`, the highest that the secondary has seen. discard() then goes above it."""
+        """Raise the epoch number to at least `number`, the highest that the secondary has seen. Call discard() next."""
         self.number = max(self.number, number)
 
     def start_sync(self) -> None:
@@ -177,9 +182,9 @@ class NextEpoch:
         self.flow.interrupt()
 
     def disks_full(self, now: int, *, awaits_acks: bool) -> None:
-        """Record that the write log is half full. Drain it with parts of disk writes unless a checkpoint is due soon.
+        """Record that the write log is half full, and empty it with parts of disk writes unless a checkpoint is near.
 
-        `awaits_acks`: the checkpoint that ends a sync must wait for the acks of earlier parts, so the log is drained.
+        `awaits_acks`: the next checkpoint has to wait for the acks of earlier parts, so it never counts as near.
         """
         if awaits_acks:  # further writes would always leave a part in flight
             self.flow.write_log_full()
@@ -190,9 +195,9 @@ class NextEpoch:
             self._drain_log(now)
 
     def _flush(self) -> None:
-        """Record that the guest's disk writes delay its suspend, and keep flow control in effect, except in mid-sync.
+        """Record that the guest cannot suspend until it has flushed its disk writes, and throttle it for them.
 
-        Flow control is interrupted once the guest has written more than a flush can explain (MAX_FLUSH).
+        That is omitted in the middle of a sync. Throttling stops once the guest has written more than MAX_FLUSH allows.
         """
         self._flushed = self._flushed or 0
         if not self.is_flushing:

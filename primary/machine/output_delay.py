@@ -17,10 +17,10 @@ MAX_REPLY_FRACTION = 0.6  # of the limit: the most that is reserved for that rep
 
 
 def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int | None = None) -> int:
-    """Return the expected time for the secondary to confirm INVALIDATE, which is therefore sent that much earlier.
+    """Return the ns that the secondary is expected to need to confirm INVALIDATE, which is sent that much earlier.
 
-    `delay_ns`: how late its replies to heartbeats are. `stall_ns`: in a cluster, how long the standby takes for an ack.
-    Its reply waits for a durable write too, but the owner waits for only one peer timeout, and then begins a new term.
+    `delay_ns`: how late its replies to heartbeats are. `stall_ns`: how long it takes for an ack; None in a pair. In a
+    cluster the result is capped, because the owner begins a new term instead of waiting for a slow confirmation.
     """
     needed_ns: float = REPLY_DELAYS * delay_ns
     if stall_ns is not None:
@@ -42,7 +42,7 @@ class OutputDelayLimit:
         self.resync_reason: Problem | None = None  # set while a full sync that the limit has caused is pending
 
     def postpone(self, now: int) -> None:
-        """Record that no ack is possible now, because the secondary is unreachable or the local storage waits."""
+        """Do not enforce --max-output-delay for now, because the secondary is unreachable or this host may yield."""
         self._postponed_ns = now
 
     def acked(self, now: int) -> None:
@@ -62,7 +62,10 @@ class OutputDelayLimit:
         return bool(limit_ns) and is_late and not self.is_postponed(now)
 
     def exceeded(self, cause: Problem, now: int) -> tuple[Problem, int]:
-        """Record that output is released because of `cause`. Return the reason for the full sync, and its backoff."""
+        """Record that protection was given up to release delayed output, because of `cause`.
+
+        Returns the reason to report for the full sync that follows, and the ns to wait before it.
+        """
         reset = self._protected_ns is not None and now - self._protected_ns >= BACKOFF_RESET_NS
         self._protected_ns = None
         self._consecutive = 1 if reset else self._consecutive + 1

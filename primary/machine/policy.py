@@ -90,17 +90,18 @@ class PrimaryPolicy:
         return 0 < self.max_output_delay_ns < self.ram_pages * COMPARE_NS
 
     def throttle_timeout_ns(self, *, buffering: bool) -> float:
-        """Return how long a throttled guest waits for a secondary that makes no progress. While output is buffered,
-        its clients wait anyway.
+        """Return the ns after which a throttled guest is resumed if the secondary makes no progress.
+
+        The time is longer while output is buffered (`buffering`), because the guest's clients then wait anyway.
         """
         shortest_ns = THROTTLE_TIMEOUT_FACTOR * self.peer_timeout_ns
         return max(shortest_ns, self.ack_timeout_ns) if buffering else min(shortest_ns, self.suspension_limit_ns)
 
     def changed_to(self, new: PrimaryPolicy, now: int) -> PrimaryPolicy:
-        """Return the `new` policy of a reload, in which each shortened time limit is deferred by its own length.
+        """Return the reloaded policy `new`, in which each timeout that was shortened keeps its old value for now.
 
-        at() applies such a limit later. A wait that began before the reload may already exceed it, for example under a
-        longer interval or rarer heartbeats. The reload itself would then end the protection.
+        at() applies the new value once that much time has passed. Otherwise a wait that began before the reload could
+        exceed it at once, and end the protection.
         """
         old = self._time_limits()
         shortened = {field: ns for field, ns in new._time_limits().items() if 0 < ns < (old[field] or math.inf)}
@@ -109,7 +110,7 @@ class PrimaryPolicy:
         return replace(new, deferred=deferred, **kept)
 
     def at(self, now: int) -> PrimaryPolicy:
-        """Return this policy with the deferred limits that apply by `now`."""
+        """Return this policy, updated with those timeouts that a reload has shortened and that are due by `now`."""
         due: dict[str, Any] = {each.field: each.ns for each in self.deferred if now >= each.applies_at}
         if not due:
             return self
@@ -117,7 +118,7 @@ class PrimaryPolicy:
         return replace(self, deferred=tuple(each for each in self.deferred if each.field not in due), **due)
 
     def _time_limits(self) -> dict[str, int]:
-        """Return the limits whose expiry ends the protection, by field. 0: unlimited."""
+        """Return the timeouts whose expiry ends the protection, in ns, by the name of their field. 0: unlimited."""
         delay_ns = self.max_output_delay_ns
         return {
             "peer_timeout_ns": self.peer_timeout_ns,
@@ -159,10 +160,9 @@ def primary_policy(options: PrimaryOptions, domain: Domain, sizes: Sizes) -> Pri
 
 
 def interval_policy(options: PrimaryOptions, *, buffers_output: bool = True) -> IntervalPolicy:
-    """Return the scheduler's policy for these options: a fixed interval, or checkpoints that output starts.
+    """Return the scheduler's policy for these options: a fixed interval, or a checkpoint whenever output waits.
 
-    Without `buffers_output` the interval is fixed, because unbuffered output starts no checkpoint, and a failover loses
-    what clients have seen.
+    If the guest's output is not buffered (`buffers_output` is False), it never waits, so the interval is fixed.
     """
     # The interval stays below the ack and stall timeouts, because an ack and progress each take an epoch.
     longest = min(options.effective_max_interval, options.ack_timeout, options.stall_timeout // 2)

@@ -165,7 +165,7 @@ class Scheduler:
 
     @property
     def limit(self) -> LatencyLimit:
-        """What determines the latency of the guest's output at present, such as the pause or the budget."""
+        """The factor that now determines the latency of the guest's output, such as the pause or --max-overhead."""
         if self._in_colo:
             return LatencyLimit.COMPARISON
         if 2 * self._pause_ns > self.policy.ns:
@@ -201,8 +201,10 @@ class Scheduler:
     # ------------------------------------------------------------ reasons for a checkpoint
 
     def output_waits(self, sent: int, now: int, *, busy: bool = False) -> None:
-        """Record when the guest has sent the newest packet of the open epoch. Call this after the first packet, and
-        again when the checkpoint is due, which a later packet or a `busy` vCPU or disk postpones.
+        """Schedule a checkpoint for buffered output, whose newest packet the guest has sent at the time `sent`.
+
+        Call this after an epoch's first packet, and again when the checkpoint is due. A newer packet postpones it, and
+        so does `busy`: a vCPU or disk is active, so that a further reply may follow.
         """
         if self.share is not None and not self._in_colo:
             if not self.output_waiting and sent - self._output_until >= MAX_GAP_NS:
@@ -213,8 +215,8 @@ class Scheduler:
             self._plan(now)
 
     def request(self, trigger: Trigger, now: int) -> None:
-        """Advance the next checkpoint: to now, or to when the guest has run for as long as it was last suspended.
-        Checkpoints for DIVERGED are limited like those of Remus: by the budget, or to one per --interval on average.
+        """Bring the next checkpoint forward: to now, or to when the guest has run for as long as it was last suspended.
+        For a divergence in COLO, it also has to stay within --max-overhead, or one per --interval on average.
         """
         earliest = max(now, self._not_before)
         if trigger is Trigger.DIVERGED:
@@ -227,14 +229,14 @@ class Scheduler:
         self._plan(now)
 
     def precopied(self, now: int) -> None:
-        """Record the end of pre-copy, and request the checkpoint that restores protection within the base interval."""
+        """Record the end of pre-copy, and schedule a checkpoint within `policy.ns`, even if no output waits."""
         self._requested = min(
             self._requested, max(self._interval_start + self.policy.ns, self._not_before, self._retry)
         )
         self._plan(now)
 
     def blocked(self, now: int) -> None:
-        """Record that no arena is free, so that a checkpoint that is due counts as overdue."""
+        """Record that no arena is free. If a checkpoint is due, it cannot start, and is marked as overdue."""
         if now >= self.next_start:
             self._overdue(self.next_start)
 
@@ -253,8 +255,8 @@ class Scheduler:
         self.next_start = self._interval_start + self.interval_ns
 
     def charge(self, engine_cpu_ns: int, vcpus_ns: Sequence[int]) -> None:
-        """Record the CPU time between two pauses. The next taken() deducts it. The busiest vCPU counts for the guest,
-        because a single thread cannot use the others to make up for a pause.
+        """Record the CPU time that the engine and each vCPU have used between two pauses, for the limits on the rate of
+        checkpoints. Only the busiest vCPU counts, because one thread cannot use the others to make up for a pause.
         """
         self._engine_cpu_ns += engine_cpu_ns
         self._guest_cpu_ns += max(vcpus_ns, default=0)
@@ -279,7 +281,7 @@ class Scheduler:
         self._plan(now)
 
     def acked(self, ack_ns: int, now: int) -> None:
-        """Record the ack of a checkpoint, `ack_ns` after its taken()."""
+        """Record that a checkpoint was acked `ack_ns` after it was taken, and reschedule the next one."""
         if self.output_waiting:
             self._output_until = now
         if now - ack_ns >= self._taken:  # otherwise a later one is outstanding
@@ -294,13 +296,13 @@ class Scheduler:
         self._plan(now)
 
     def overflowed(self, now: int) -> None:
-        """Record an arena overflow. The next attempt follows pre-copy immediately, before the dirty set grows again."""
+        """Record that a checkpoint did not fit its arena, and schedule the retry for immediately after pre-copy."""
         self._overdue(now)
         self._not_before = now
         self.request(Trigger.TOO_LARGE, now)
 
     def failed(self, now: int, pause_ns: int = 0) -> None:
-        """Record a failed checkpoint that has suspended the guest for `pause_ns`, and retry after the base interval."""
+        """Record a failed checkpoint that has paused the guest for `pause_ns`, and retry it after `policy.ns`."""
         self._overdue(now)
         self._requested = NEVER
         self._not_before = now + pause_ns
@@ -330,10 +332,10 @@ class Scheduler:
         self.next_start = max(start, min(now, self.next_start))  # a start in the past would count as overdue
 
     def _start_for_output(self) -> int:
-        """Return when the waiting output gets its checkpoint, and record what limits that.
+        """Return the start time of the checkpoint for the waiting output, and record which factor has determined it.
 
-        A checkpoint before the ack would miss the requests that the released replies cause, and delay their own. But a
-        late ack or an empty bucket postpones it by at most `policy.ns`, so that a fixed interval is never faster.
+        It waits for the previous checkpoint's ack, to include the requests that the released replies cause. It also
+        waits for an idle guest and for the CPU budget, but never starts later than at the fixed interval `policy.ns`.
         """
         base, first = self.policy.ns, self._first_output
         base_end = self._interval_start + base

@@ -71,7 +71,7 @@ class Sizing:
         )
 
     def measured(self, working_set: int, longest_epoch: int) -> None:
-        """Update the `wanted` sizes of the buffers from the guest's measured `working_set`, in pages.
+        """Set `wanted`, the target sizes of the arenas and the delta cache, from the guest's `working_set` in pages.
 
         `longest_epoch`: the most pages that an arena is useful for, at the present rate of replication.
         """
@@ -84,7 +84,10 @@ class Sizing:
         )
 
     def step(self, granted: int) -> Sizes:
-        """Move the buffers' `sizes` one step toward `wanted`, and return them. They grow only within `granted`."""
+        """Move the sizes of the arenas and the delta cache toward their targets, and return the new sizes.
+
+        Together they grow to at most `granted` pages. Each shrinks by at most STEP pages per call.
+        """
         granted, (arena, cache) = max(granted, self.least.total), self.sizes
         # The cache may take half, because an uncached page is sent whole.
         arena_goal = min(self.wanted.arena, (granted - min(self.wanted.cache, granted // 2)) // CHECKPOINT_BUFFERS)
@@ -116,18 +119,18 @@ class BudgetShare:
         self._claim, self._held = Claim(0, 0), 0
 
     def claim(self, wanted: int, held: int) -> Claim:
-        """Return the guest's entry for the host's table: the pages that it wants, and those that it reserves.
+        """Return the guest's claim on --buffer-memory, to publish to the host's other primaries. Sizes are pages.
 
-        `held`: the present size of the guest's buffers, which may still grow to the last grant.
+        It reserves the buffers' present size `held`, or the last grant or the fair share of `wanted` if that is more.
         """
         self._claim, self._held = Claim(wanted, max(held, self.granted, min(wanted, self._share))), held
         return self._claim
 
     def grant(self, others: Sequence[Claim], available: int, resident: int) -> None:
-        """Set `granted`, the pages that the guest's buffers may take, from the claims of the `others`.
+        """Set `granted`, the pages that the guest's buffers may take, from the other guests' claims on --buffer-memory.
 
-        `available`: the memory that dom0 has left. `resident`: the most that the buffers have taken from dom0; the rest
-        of their capacity still counts as available.
+        `available`: the free pages of dom0. `resident`: an upper bound on the pages that the buffers really occupy;
+        their untouched capacity is still part of `available`.
         """
         self._share = int(fair_share(self._budget, [each.wanted for each in others]))
         unreserved = self._budget - sum(each.reserved for each in others)

@@ -33,7 +33,7 @@ _REQUIRED = {state: {fact: row[state] for fact, row in FACTS.items() if state in
 
 
 def violated_fact(state: PrimaryState, facts: Mapping[str, bool]) -> str | None:
-    """Return the first of `facts` whose value is not allowed in `state`."""
+    """Return the name of the first condition in `facts` that has the wrong value for `state`, or None."""
     for fact, required in _REQUIRED[state].items():
         if facts[fact] != required:
             return fact
@@ -53,7 +53,7 @@ class OutputCommit:
         self.replicated = replicated or buffering
 
     def staged(self, *, closed: bool) -> None:
-        """Record that a complete epoch is in flight. `closed`: its checkpoint has closed an output epoch."""
+        """Record a staged checkpoint, after which a replica may exist. `closed`: output is buffered from it on."""
         self.replicated = True
         self.buffering |= closed
 

@@ -43,10 +43,10 @@ class SuspendRetry:
         self._late_ns = 0  # how long the guest has taken to suspend late for the current checkpoint
 
     def delayed(self, event: SuspendDelayed, now: int, *, buffering: bool, flushing: bool = False) -> int:
-        """Record a delayed suspend, and set and return `retry_at`, the time of the next attempt.
+        """Record that the guest has refused to suspend or is late. Set and return `retry_at`, the time of the retry.
 
-        `buffering`: the guest's output waits for the checkpoint. `flushing`: a task is in a long fsync. Another fsync
-        may follow at once, so a suspend request should be pending when this one ends.
+        `buffering`: the guest's output waits for the checkpoint. `flushing`: the guest is in a long fsync. Either makes
+        the retry earlier, in the second case so that the guest suspends before it begins another fsync.
         """
         requested_ns = now - event.waited_ns if event.waited_ns or self._requested_ns is None else self._requested_ns
         stalled_ns, self._requested_ns = now - requested_ns, None

@@ -41,7 +41,9 @@ class PendingHandover:
     ended_by: e.HandoverDeclined | e.StandaloneForced | None = None
 
     def end(self, event: e.HandoverDeclined | e.StandaloneForced) -> e.ProbeGuest:
-        """Record why the guest may continue on this host, and return the probe that has to precede that."""
+        """Record that the handover was declined or overridden. Return the instruction to check that the guest is still
+        alive, which must precede its continuation on this host.
+        """
         self.ended_by = event
         return e.ProbeGuest()
 
@@ -106,10 +108,11 @@ class Switchover:
             self.report_failure(problems.not_protected(state), now)
 
     def advance(self, epoch: int | None, in_flight: int, now: int, *, keeps_replica: bool) -> None:
-        """Start or cancel a yield, and issue the handover of any switchover that takes no last checkpoint.
+        """Start or cancel a yield as this host's faults require. Issue StoreHandover for a switchover that needs no
+        last checkpoint, once no part is `in_flight`. Call this after each event during a switchover or a fault.
 
-        Call this after each event while a switchover is pending, or this host has a fault. `epoch`: the epoch from
-        which the secondary could continue the guest, once no part is `in_flight`.
+        `epoch`: the epoch from which the secondary could continue the guest, if any. `keeps_replica`: this host's
+        storage or device model has failed, so the last checkpoint is omitted.
         """
         due = self._yields.fault if epoch and not self._yields.obstacle(now, has_replica=True) else None
         if not self.is_pending:
@@ -133,7 +136,10 @@ class Switchover:
         return now - start if reply_ns and start < now - reply_ns <= end + LATE_REPLY_NS else reply_ns
 
     def tick(self, policy: PrimaryPolicy, waited_ns: int, now: int) -> None:
-        """Cancel a step that has timed out, or repeat the request. `waited_ns`: the longest wait of a client so far."""
+        """Cancel a switchover that has timed out, or repeat its unanswered request to the secondary.
+
+        Unless it is urgent, also cancel it before `waited_ns`, a client's longest wait, reaches --max-output-delay.
+        """
         preparing = self._step is SwitchoverStep.PREPARING
         is_late = self._step is SwitchoverStep.SENDING and waited_ns >= policy.suspension_limit_ns
         if (self.is_pending and now >= self._deadline) or (is_late and not self._is_urgent):
@@ -160,24 +166,24 @@ class Switchover:
         self.progressed(policy.ack_timeout_ns, now)
 
     def progressed(self, timeout_ns: int, now: int) -> None:
-        """Restart the last epoch's timeout after progress, because a large epoch may take longer than the timeout."""
+        """Restart the timeout of the switchover's last epoch, because its transfer has advanced. It may be large."""
         if self._step in (SwitchoverStep.CAPTURING, SwitchoverStep.SENDING):
             self._deadline = now + timeout_ns
 
     def acked(self, epoch: int) -> None:
-        """Record the ack of an epoch. If the last epoch was in flight, this is its ack, and StoreHandover is issued."""
+        """Record the ack of an epoch. If the switchover was waiting for its last epoch, issue StoreHandover."""
         if self._step is SwitchoverStep.SENDING:
             self._step = SwitchoverStep.STORING
             self._emit(e.StoreHandover(epoch))
 
     def stored(self, epoch: int) -> PendingHandover:
-        """End the switchover, and return the handover that follows it."""
+        """Record that the handover of `epoch` is stored, so that it can no longer be cancelled, and return it."""
         assert self.is_pending, "the result of StoreHandover is the next event"
         self._step = None
         return PendingHandover(e.SendHandover(epoch, self._fault), self._stopped_ns)
 
     def cancel(self, cause: Problem, now: int) -> None:
-        """End the pending switchover, if any. Its last epoch becomes an ordinary one."""
+        """Cancel the switchover in progress, if any: resume the guest if it was stopped for it, and report `cause`."""
         if self.guest_stopped:
             self._cancelled = self._stopped_ns, now
             self._emit(e.ResumeGuest())
@@ -197,10 +203,10 @@ class Switchover:
         self._send_request(now)
 
     def _send_request(self, now: int) -> None:
-        """Send SWITCHOVER_REQUEST, unless COLO has to end first because a last checkpoint follows.
+        """Ask the secondary whether it could start the guest. If a last checkpoint follows, wait until COLO has ended.
 
-        Otherwise the guest would stay suspended while a long epoch is sent, and while the secondary replaces its VM by
-        a new domain.
+        Under COLO, that checkpoint would keep the guest suspended while a long epoch is sent, and while the secondary
+        replaces its VM by a new domain.
         """
         self._sent_ns = now
         if not (self._last_checkpoint and self._colo_in_use):

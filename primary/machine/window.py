@@ -133,7 +133,10 @@ class Window:
         self._started, self.blocked_ns = now, 0
 
     def completed(self, delivered: int, now: int, *, in_sync: bool = False) -> None:
-        """Record the ack of the oldest part, and update the speed and the window. `delivered`: when it had arrived."""
+        """Record the ack of the oldest part in flight, and update the measured speed of replication and the window.
+
+        `delivered`: the time at which the part arrived at the secondary. `in_sync`: it belongs to a sync.
+        """
         (nbytes, is_uncached), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
         self._slow_start = max(self._slow_start, SLOW_START_FACTOR * nbytes)
@@ -167,7 +170,9 @@ class Window:
         return round(nbytes * self.ns_per_byte) + self.round_trip_ns
 
     def oldest_ns(self, now: int) -> int:
-        """Return the oldest part's expected time until its ack, or its elapsed time if longer. 0: none is in flight."""
+        """Return the expected ns from sending the oldest part in flight until its ack, or the ns that it has already
+        taken if that is more. 0: no part is in flight.
+        """
         return max(self.transfer_ns(self.parts[0].nbytes), now - self._started) if self.parts else 0
 
     @property

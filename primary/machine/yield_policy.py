@@ -68,7 +68,7 @@ class YieldPolicy:
 
     @property
     def cannot_serve(self) -> bool:
-        """Whether the guest serves no client here, so that even a slow standby or a repeated move is an improvement."""
+        """Whether this host's storage, device model or client network has failed, so the guest can serve no client."""
         return self.storage_failed or self.device_model_lost or self.own.client_network.failed
 
     @property
@@ -91,10 +91,8 @@ class YieldPolicy:
 
     @property
     def _replica_is_sound(self) -> bool:
-        """Whether the replica is worth keeping: no --unsafe option is set, and the standby's storage has not failed.
-
-        It is also worth keeping if the storage of both hosts is down: no client is served in any case, and the
-        standby's may return first.
+        """Whether the replica is worth keeping for a yield: no --unsafe option is set, and either the standby's storage
+        has not failed, or this host's is down too. In that case the standby's may return first.
         """
         is_down_here = self._own_storage_failed or self._storage_waiting
         return self._policy.lossless_failover and (is_down_here or not self.peer.storage.failed)
@@ -136,7 +134,7 @@ class YieldPolicy:
         self.damage = problem
 
     def update(self, now: int, *, disconnected: bool, resyncing: bool = False) -> None:
-        """Update the timers that confirm the present faults, and that wait for recovery from a fault of both hosts.
+        """Update the timers that delay a yield until a fault is confirmed, or longer if both hosts have that fault.
 
         `disconnected`: the secondary has timed out. A failed client network then counts as a fault of both hosts,
         because one switch may serve both the clients and replication. `resyncing`: a replica exists, and the next epoch
@@ -158,13 +156,14 @@ class YieldPolicy:
             self._shared_until_ns = now + SHARED_RECOVERY_NS
 
     def stop_capture(self) -> None:
-        """Make any present storage fault final, because the guest cannot be checkpointed again."""
+        """Record that the guest cannot be checkpointed again, so that a present storage fault counts as permanent."""
         if self.storage_failed:
             self.damage = self.damage or self._resync_fault or self.own.storage.problem
 
     def defer_end(self, end: EndReason, *, replicated: bool) -> bool:
-        """Record that the guest has ended, and return whether its replica must stay. A guest crashes or reboots when
-        its disk fails, possibly before that counts as hung. `replicated`: a replica may exist.
+        """Return whether to keep the replica although the guest has ended. `replicated`: a replica may exist.
+
+        It is kept after a crash or reboot while this host's storage or device model is suspect, which may be the cause.
         """
         self.end_deferred = replicated and self.replica_may_be_better and end in (EndReason.CRASH, EndReason.REBOOT)
         if self.end_deferred:
@@ -201,10 +200,10 @@ class YieldPolicy:
         return problems.YIELD_UNCONFIRMED if confirmed_ns is None or now < confirmed_ns else None
 
     def _is_held_down(self, fault: Fault, now: int) -> bool:
-        """Return whether --hold-down delays a yield for this fault, because a recent yield has brought the guest here.
+        """Return whether --hold-down delays a yield for `fault`, because a recent yield has brought the guest here.
 
-        A stall may be due to the guest's own load, and then recurs on the next host. But its clients wait, so only an
-        earlier yield for the same resource delays a yield for a stall. A guest that cannot serve is never held down.
+        A fault of the state directory is delayed after any yield. A stall, which the guest's own load may cause, is
+        delayed only after a yield for the same resource. Nothing is delayed if the guest can serve no client here.
         """
         last, is_stall = self._last, fault.resource is not Resource.STATE_DIRECTORY
         if last is None or self.cannot_serve or (is_stall and last.resource is not fault.resource):

@@ -32,13 +32,15 @@ class AuditQueue:
         self._key: DigestKey | None = None  # the key of the waiting digests
 
     def changed(self, pages: Bitmap) -> None:
-        """Record dirty pages. Their waiting digests are not sent."""
+        """Record that `pages` were written. Their queued audit digests are now outdated, and will be dropped."""
         if self._waiting:
             self._changed.update(pages)
 
     def epoch(self, taken: bytes, key: DigestKey, now: int) -> bytes:
-        """Return the AUDIT entries to send with an epoch, and queue the entries `taken` by its checkpoint. Call
-        changed() with the epoch's dirty pages first.
+        """Queue the page digests that a checkpoint has `taken`. Return the earlier ones whose delay has passed and
+        whose pages are unchanged, to send with this epoch. Both are packed AUDIT entries.
+
+        Call changed() with the epoch's dirty pages first. A new `key` drops all queued digests.
         """
         waiting = self._waiting
         if key is not self._key:

@@ -85,9 +85,9 @@ class MemoryCapture:
     ) -> None:
         """Allocate the arenas and the caches. `table` is the address of the backend's native function table.
 
-        `audit_pages`: per second. `cache_pages`: the size of the delta cache; 0: all pages are staged whole. `most`:
-        the limits of resize(). `sealed`: compute frame digests. `unlogged`: the pfns whose changes the dirty log
-        misses.
+        `audit_pages`: the pages to audit per second. `cache_pages`: the size of the delta cache; 0: there is none.
+        `most`: the largest sizes that resize() may set. `sealed`: compute each frame's digest when it is staged.
+        `unlogged`: the pfns whose changes the dirty log misses.
         """
         self._clock = clock
         self._table = table
@@ -130,7 +130,9 @@ class MemoryCapture:
         output_waiting: bool = False,
     ) -> CaptureResult:
         """Suspend the guest, copy all dirty pages into arena `index`, and resume the guest unless `stay` is set.
-        `outputs`, `keep_log`, `hot`: see native.pause(). `timeout_ns` can shorten the suspend timeout.
+
+        `outputs`: the addresses of the native buffers whose epoch ends in this pause. `keep_log`: do not clean the
+        dirty log. `hot`: the pages that the last pause has left in it. `timeout_ns` can shorten the suspend timeout.
         `output_waiting` postpones the audit.
         """
         arena = self._emptied(index)
@@ -167,7 +169,7 @@ class MemoryCapture:
         return outcome
 
     def suspend(self, timeout_ns: int | None) -> CaptureResult:
-        """Suspend the guest until resume(), or a take() that resumes it. `timeout_ns` can shorten the timeout."""
+        """Suspend the guest until resume() or take() resumes it. Wait for at most `timeout_ns` or --suspend-timeout."""
         outcome = native.suspend(self._table, self._timeout_ns(timeout_ns))
         self._suspend_pending = outcome.step == "suspend"
         return outcome
@@ -233,8 +235,8 @@ class MemoryCapture:
         self.mappings.refresh()
 
     def resize(self, sizes: Sizes) -> int:
-        """Set the sizes for the next part, and return the pages that all buffers take. An arena whose part is not acked
-        shrinks only at a later call, or before its next part.
+        """Resize the arenas and the delta cache to `sizes`, and return the pages that they now take. An arena whose
+        part is not acked shrinks only at a later call, or before its next part.
         """
         self._arena_pages = sizes.arena
         for arena, carried in zip(self.arenas, self.dirty.carried, strict=True):

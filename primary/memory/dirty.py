@@ -27,7 +27,7 @@ class DirtySet:
         self.pending.fill()
 
     def retain(self, arena: int) -> None:
-        """Free the arena of an acked pre-copy part, and keep its bits until the epoch is acked."""
+        """Free the arena of an acked pre-copy part, but remember its pages until their whole epoch is acked."""
         self.unsettled.update(self.carried[arena])
         self.carried[arena].clear()
 
@@ -37,7 +37,7 @@ class DirtySet:
         self.carried[arena].clear()
 
     def complete_epoch(self, arena: int) -> None:
-        """Clear all bits of the acked epoch whose final part is in `arena`."""
+        """Stop tracking the pages of an epoch, because its final part, which is in `arena`, was acked."""
         self.carried[arena].clear()
         self.unsettled.clear()
 

@@ -121,7 +121,7 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
 
 
 def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> EngineFacts:
-    """Add what the guest's primary reports. Returns `engine` unchanged if no primary responds."""
+    """Return `engine` with the pid, secondary and problems of the guest's primary, or unchanged if none responds."""
     if (found := primary_status(info, run_dir)) is None:
         return engine
     pid, status = found

@@ -58,8 +58,9 @@ class _Round:
 
 
 def sample_guest(domain: Domain, options: PrimaryOptions, written: Callable[[], int]) -> GuestSample:
-    """Sample an attached guest for about SAMPLE_NS. Its dirty log stays enabled until the caller closes the domain.
-    `written`: see Hypervisor.written_bytes(). Raises CheckpointdError.
+    """Measure an attached guest's write rates and pause for about SAMPLE_NS. Raises CheckpointdError.
+
+    `written` returns a counter of its disk writes in bytes. The dirty log stays enabled until the domain is closed.
     """
     rounds: list[_Round] = []
     with ExitStack() as stack:
@@ -88,7 +89,7 @@ def sample_guest(domain: Domain, options: PrimaryOptions, written: Callable[[], 
 
 
 class _Sampler:
-    """Takes the rounds of one sample of a guest. The ExitStack that it is given frees its buffers."""
+    """Measures a guest's pause and dirty pages for `check --estimate`. The caller's ExitStack frees its buffers."""
 
     def __init__(self, stack: ExitStack, domain: Domain, options: PrimaryOptions) -> None:
         nr_pfns, budget = domain.info.nr_pfns, domain.mapping_limit(options.mapping_budget)
@@ -143,7 +144,7 @@ class _Sampler:
         return self._checked(result)
 
     def _precopy(self, cache: native.PageCache | None) -> CaptureResult:
-        """Copy the lowest dirty pages, and leave them dirty."""
+        """Copy as many dirty pages as fit the arena, from pfn 0 on, only to measure that. They still count as dirty."""
         result = native.precopy(
             self._domain.table,
             self._mappings,

@@ -63,7 +63,7 @@ def sample_link(endpoint: Endpoint, keys: KeyPair) -> LinkSample:
 
 
 def measure(send_burst: Callable[[int], int]) -> LinkSample:
-    """Measure a link. `send_burst` sends a number of bytes, and returns the ns until they were confirmed."""
+    """Measure a link's round trip and throughput. `send_burst(n)` sends n bytes, and returns the ns until the reply."""
     send_burst(0)  # waits for the handshake
     round_trip_ns = median_low(send_burst(0) for _ in range(REPEATS))
     nbytes = MIN_BURST_BYTES

@@ -58,7 +58,7 @@ def run_checks(facts: Facts) -> list[CheckResult]:
 
 
 def exit_code(results: Sequence[CheckResult]) -> int:
-    """Return the exit code of the first refusal, or 0."""
+    """Return the exit code of the first check in `results` that refuses protection, or 0 if none does."""
     return next((result.exit_code for result in results if result.verdict is Verdict.REFUSED), 0)
 
 

@@ -62,8 +62,9 @@ class CompressionPolicy:
             self._decide()
 
     def sent(self, nbytes: int, ns: int, blocked_ns: int) -> None:
-        """Record that the part has arrived as `nbytes`, after a round trip plus `ns`. For `blocked_ns` of that time the
-        sender could not run.
+        """Update the estimated speed of the link from a part that has arrived as `nbytes`, after compression.
+
+        `ns`: its transfer time, less one round trip. `blocked_ns`: how much of that the sender could not run.
         """
         if nbytes >= MIN_SAMPLE_BYTES and ns > 0:
             self._lower_bounds.append((ns - blocked_ns - self._part_codec_ns - PROCESSING_NS) / nbytes)

@@ -47,10 +47,9 @@ class Compressor:
         return (Kind.COMPRESSED, packed) if _is_shorter(packed, payload) else (kind, payload)
 
     def _pack_writes(self, payload: BytesLike) -> BytesLike:
-        """Return a WRITES payload compressed, or unchanged if attempts are skipped after incompressible data.
+        """Compress a payload of disk writes. With --compression auto, skip that for a while after incompressible data.
 
-        The link's speed does not matter, because this level of compression costs less than the encryption that it
-        saves.
+        The link's speed does not matter, because this compression costs less than the encryption that it saves.
         """
         self._incompressible += len(payload)
         if self.mode == "auto" and self._incompressible <= self._skip_until:

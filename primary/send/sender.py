@@ -102,8 +102,8 @@ class Sender:
         return self._link.carried().sent
 
     def send(self, session: SendSession, send: SendPart, frames: Sequence[Frame]) -> None:
-        """Start to send a part, in place of any other. Its memory is read until the result is reported, or until
-        release() or discard().
+        """Start to send the `frames` of a part, and abandon any earlier part's transfer. Their memory must stay valid
+        until an event reports the result, or until release() or discard().
         """
         if send.ranges is None:
             self._frame_digests[send.arena] = {}
@@ -138,11 +138,11 @@ class Sender:
         self._end_job()
 
     def blocked(self, ns: int) -> None:
-        """Record that the loop has spent `ns` on a capture, so that this time is not attributed to the link."""
+        """Record that a capture has kept the sender from running for `ns`, so that the link does not appear slower."""
         self._link.blocked_ns += ns
 
     def step(self) -> None:
-        """Receive the replies that have arrived, send up to STEP_MESSAGES, and set `deadline`."""
+        """Receive the secondary's replies, send up to STEP_MESSAGES messages, and set `deadline` for the next call."""
         try:
             self._link.maintain(needed=self._has_job, awaited=self._start is not None)
             sent = received = 0
@@ -171,7 +171,7 @@ class Sender:
         return self._part is not None or self._fetched is not None
 
     def _send_next(self) -> bool:
-        """Send the job's next message. Return False if there is none."""
+        """Send the next message of the current part, or the request for page digests. Return False if there is none."""
         start = self._start or (self._clock(), self._link.blocked_ns, self.sent_bytes)
         if self._part and self._part.has_message:
             message, staged, sent = self._part.next_message(self.compressor)

@@ -44,10 +44,10 @@ class Transmission:
     def __init__(
         self, session: SendSession, send: SendPart, frames: Sequence[Frame], digests: dict[int, bytes]
     ) -> None:
-        """`digests` caches, by sequence number, the digests of the frames that were staged without one.
+        """Prepare to send those of a part's `frames` that `send` selects.
 
-        Missing ones are added. All transmissions of a part share them, or the secondary would accept the retransmission
-        of a frame that was corrupted meanwhile.
+        `digests` caches the frame digests that are computed here, by sequence number. Pass the same dict to each
+        transmission of a part, or the secondary would accept a retransmitted frame that was corrupted meanwhile.
         """
         self.send = send
         self.nbytes = sum([len(frame.payload) for frame in frames])  # of the entire part
@@ -61,9 +61,9 @@ class Transmission:
             self._left = deque(n for n in self._left if any(first <= n <= last for first, last in send.ranges))
 
     def next_message(self, compressor: Compressor) -> tuple[BulkFrames, int, int]:
-        """Return the next message, and the bytes of its payloads before and after compression.
+        """Return the part's next message, and the bytes of its payloads before and after compression.
 
-        The limit applies before compression, so that it bounds the time of a message on both hosts.
+        BULK_PAYLOAD_MAX limits the size before compression, which bounds the time that a message takes on both hosts.
         """
         session, left = self._session, self._left
         position = session.number, session.term, self.send.epoch, self.send.part
