@@ -1,8 +1,8 @@
 """An operator's consent to destroy the data of a volume, or to boot from it.
 
-The first is a VolumeRecord with the content DISCARDED. It names the volume by its identity and the data by its
-ContentId, and is void if either has changed. The first session that writes to the volume uses it up. `discard`
-stores it in the ownership record.
+`checkpointd discard` stores a consent to destroy in the ownership record, as a VolumeRecord with the content DISCARDED.
+It names the volume by its identity and the data by its ContentId, and is void if either has changed. The first session
+that writes to the volume uses it up.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ def to_destroy(path: Path, identity: str, disk: str) -> VolumeRecord:
 
 
 def to_boot(probe: VolumeProbe, replaces: str) -> AcceptedVolume:
-    """Return the consent to boot from a volume as it is now. `replaces`: see AcceptedVolume. Raises VolumeError."""
+    """Return an operator's consent to boot from a volume with its present content. Raises VolumeError.
+
+    `replaces`: the removed disk whose place the volume takes; "": the operator accepts this host's entire copy.
+    """
     try:
         content = write_evidence.content_id(Path(probe.path)) if probe.identity else None
     except OSError as error:
@@ -40,7 +43,7 @@ def to_boot(probe: VolumeProbe, replaces: str) -> AcceptedVolume:
 
 
 def is_valid(entry: VolumeRecord | None) -> bool:
-    """Return whether `entry` permits the destruction of a volume that has been neither replaced nor written since."""
+    """Return whether `entry` is a consent to destroy a volume that has been neither replaced nor written since."""
     if entry is None or entry.content is not VolumeContent.DISCARDED or entry.expendable is None:
         return False
     path = Path(entry.path)

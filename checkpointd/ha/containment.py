@@ -55,7 +55,7 @@ class Verdict(StrEnum):
 
 
 class Reason(Enum):
-    """Why a copy is not contained, most conclusive first. The text continues "the secondary's copy"."""
+    """Why a copy is not contained, most conclusive first. Each `text` follows "The secondary's copy" in a message."""
 
     NEWER = Verdict.DIVERGED, "is newer than the primary's"
     BOTH_CHANGED = Verdict.DIVERGED, "and the primary's have both changed since they were last identical"
@@ -109,7 +109,8 @@ def compare(
 ) -> Comparison:
     """Return whether `source` contains this host's copy, which consists of `record` and `volumes`.
 
-    `content`: what the source has read at extents_of(volumes), by disk. With NOT_COMPARED, request that and call again.
+    `content`: the source's checksums at extents_of(volumes), by disk. If some are missing, the result has the reason
+    NOT_COMPARED: request them from the source, and call again.
     """
     found = [
         Comparison(reason, volume.path)
@@ -135,8 +136,8 @@ def prove(
 def prove_for_removal(record: Ownership, volumes: Sequence[VolumeProbe], source: SourceCopy) -> LossProof | Comparison:
     """Return the proof that `volumes` may be deleted because `source` contains them, or else why they may not.
 
-    Unlike in prove(), no session shows that the source still has each disk, so its report must list them all. That
-    includes a disk whose replica is blank, because its writes may all be in the journal or the overlay log.
+    `source.content` must list every disk in `volumes` that the guest uses, as evidence that the source still has it.
+    That includes a disk whose replica is blank, because its writes may all be in the journal or the overlay log.
     """
     tracked = {each.path for each in record.volumes if each.content in TRACKED}
     volumes = [replace(each, blank=False) if each.path in tracked else each for each in volumes]
@@ -196,9 +197,9 @@ def _compare_volume(
 
 
 def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, final: bool) -> Iterator[Reason]:
-    """Compare a volume's samples with the source's checksums, and yield each reason why it is not contained.
+    """Yield each reason why another host's checksums (`report`) do not show that it contains a volume of this host.
 
-    `final`: this copy has the guest's shutdown, and the guest has not booted since, so no later write exists.
+    `evidence`: this volume's samples. `final`: the guest has shut down and not booted since, so no later write exists.
     """
     readings = {(each.offset, each.length): each for each in report.readings} if report else {}
     if not evidence.extents:
@@ -223,10 +224,10 @@ def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, 
 
 
 def _is_unwritten(reading: Reading, report: ContentReport, evidence: VolumeEvidence) -> bool:
-    """Return whether the source's bitmaps prove that the guest has not written to a region since this copy's sync.
+    """Return whether the other host's dirty bitmaps, in `report`, prove that the guest has not written to the extent of
+    `reading` since this host's volume was last synced.
 
-    A bitmap is no proof if a sync with a third host has cleared it, or if this copy was rolled back to before the
-    bitmap's sync point.
+    A bitmap is no proof if a sync with a third host has cleared it, or if this volume was rolled back to before it.
     """
     point, first = evidence.point, dict(report.first_epochs)
 
@@ -260,8 +261,9 @@ def is_ahead(position: EpochId | None, boots: Iterable[EpochId]) -> bool:
 
 
 def compare_memory(ours: Lineage, source: Lineage) -> Reason | None:
-    """Return why `source` does not contain a replica of memory or a running guest; None: it does. A domain contains
-    every checkpoint of itself, whatever its host has recorded.
+    """Return why the copy `source` does not contain `ours`, a replica of memory or a running guest; None: it does.
+
+    If both name the same domain, it does whatever their generations are: a domain contains all of its checkpoints.
     """
     if ours.domain and ours.domain == source.domain:
         return None

@@ -51,12 +51,13 @@ class FailoverLog:
         return self.records.load(uuid).failover
 
     def begin(self, failover: FailoverRecord) -> None:
-        """Store the first phase. Raises StateError if that fails: then do not fence the old guest."""
+        """Store the record of a new failover. Raises StateError; the primary's host must not be fenced then."""
         self.records.update(failover.uuid, lambda record: replace(record, failover=failover))
 
     def advance(self, uuid: str, phase: FailoverPhase, **more: Any) -> None:
-        """Store the new `phase`, and the values of other fields in `more`. An error is logged, not raised, except
-        for FINISHED: StateError and OwnershipError then mean that the guest must not run.
+        """Store `phase`, and the fields in `more`, in a guest's FailoverRecord, unless the failover was cancelled.
+
+        Errors are logged. Only FINISHED can raise StateError or OwnershipError, and the guest must not run then.
         """
         finishing = phase is FailoverPhase.FINISHED
 
@@ -76,21 +77,19 @@ class FailoverLog:
             log.error("%s: Cannot store the failover phase %s. The failover continues. %s", uuid, phase, error)
 
     def seal(self, uuid: str, domid: int) -> None:
-        """Record that this domain has all of the last acked epoch. An error is logged, not raised."""
+        """Store the failover phase SEALED: the domain `domid` has all of the last acked epoch. Errors are logged."""
         self.advance(uuid, FailoverPhase.SEALED, domid=domid)
 
     def finish(self, uuid: str) -> None:
-        """Record that the guest may run from now on. Raises StateError and OwnershipError: it then must not run."""
+        """Store that a failover may let the guest run. Raises StateError and OwnershipError; it must not run then."""
         self.advance(uuid, FailoverPhase.FINISHED)
 
     def revert(self, uuid: str) -> None:
-        """Set the phase back to RESTORING, because the new domain has never run. An error is logged, not raised."""
+        """Set a guest's failover phase back to RESTORING, because its new domain has never run. Errors are logged."""
         self.advance(uuid, FailoverPhase.RESTORING, domid=None)
 
     def clear(self, uuid: str) -> None:
-        """Remove the record once the guest runs on either host, or its replica is gone. An error is logged, not
-        raised.
-        """
+        """Remove a guest's FailoverRecord once it runs on either host, or its replica is gone. Errors are logged."""
         try:
             if self.load(uuid):
                 self.records.update(uuid, lambda record: replace(record, failover=None))
@@ -104,12 +103,12 @@ class FailoverLog:
 
 
 def _may_relinquish(record: Ownership) -> bool:
-    """Return whether the former owner may get the guest back for as long as the failover is not stored as FINISHED."""
+    """Return whether an unfinished failover may return the guest to its former owner: in a cluster or a switchover."""
     return record.arbiter is ArbiterKind.CLUSTER or (record.failover is not None and record.failover.handover)
 
 
 def fence_summary(failover: FailoverRecord) -> str:
-    """Return a sentence with the evidence that the old guest has stopped."""
+    """Return a sentence for the operator that gives a failover's evidence that the primary's guest has stopped."""
     return f"The old guest at {failover.address} counts as stopped ({failover.proof})."
 
 

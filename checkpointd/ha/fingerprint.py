@@ -1,7 +1,7 @@
-"""Distinguishes a host from a clone of its disks, by what no disk image contains.
+"""Distinguishes a host from a clone of its disks, by hardware identifiers that no disk image contains.
 
-The comparison is local. So a clone is refused before it contacts etcd or a host, also while the original is off. One
-with an equal fingerprint is detected by the heartbeat (cluster/agent/heartbeat.py).
+The comparison needs no network. So a clone is refused before it contacts etcd or a host, even while the original is
+off. A clone with an equal fingerprint is detected by the heartbeat (cluster/agent/heartbeat.py).
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ _SHARED_MACS: Final = {"00:00:00:00:00:00", "fe:ff:ff:ff:ff:ff"}  # of every loo
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """One machine. Its MAC addresses count only without a unique UUID, because network cards are replaced."""
+    """The identifiers that distinguish a host from a clone of it: SMBIOS UUID, MAC addresses and state directory.
+
+    The MAC addresses are compared only if the host has no unique UUID, because network cards are replaced.
+    """
 
     system_uuid: str  # from SMBIOS; "": there is none, or this user may not read it
     macs: tuple[str, ...]  # the permanent addresses, which bonds and bridges do not change; in a container, all
@@ -42,7 +45,7 @@ class Fingerprint:
         return cls(system_uuid, tuple(sorted(macs)), str(state_dir.resolve()))
 
     def difference(self, present: Fingerprint) -> str | None:
-        """Return why `present` is another host, as a clause; None: it is this one. Interfaces may come and go."""
+        """Return why the fingerprint `present` is another host's, as a clause for a message; None: it is not."""
         if self.system_uuid and present.system_uuid and self.system_uuid != present.system_uuid:
             return "the system UUID differs"
         same_board = self.system_uuid == present.system_uuid and self.system_uuid not in ("", *_PLACEHOLDER_UUIDS)

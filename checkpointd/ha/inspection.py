@@ -22,8 +22,8 @@ def inspect(
     """Return whether `path` is the recorded volume of `disk`, and is unchanged. No guest may be writing to it. Changes
     nothing. Raises NewerStateError, and OSError if the path exists and cannot be identified.
 
-    `replica`: Baselines.evidence() for the guest's journal, which only the secondary's modules can read. Without it, no
-    replica is intact.
+    `replica` is called with `disk` and `path` if the volume is a replica, and returns what the guest's journal shows
+    about it. Without that function, a replica never counts as unchanged.
     """
     recorded = next((each for each in record.volumes if each.disk == disk and each.content in WITH_LINEAGE), None)
     if recorded is None or not path.exists():

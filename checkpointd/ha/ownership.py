@@ -172,19 +172,19 @@ class FailoverRecord:
         return self.phase is FailoverPhase.SEALED
 
     def is_of(self, record: Ownership) -> bool:
-        """Return whether `record` is in the term that this failover began. Only this host may then run the guest."""
+        """Return whether this failover has made this host the owner in the current term of `record`."""
         return record.promoted and record.term == self.term
 
     def is_ahead_of(self, record: Ownership) -> bool:
-        """Return whether the secondary died before it stored the new term. Then the guest was never started here, but
-        the old guest may have been stopped.
+        """Return whether `record` is still in a term before this failover's, as when the secondary died before it
+        stored the new term. The guest was then never started here, but may have been stopped on its old host.
         """
         return record.term < self.term
 
 
 @dataclass(frozen=True, slots=True)
 class LastYield:
-    """When an unfit owner has yielded the guest to this host. It starts the hold-down period."""
+    """The time and the cause of a guest's last yield to this host. The hold-down period starts at that time."""
 
     resource: Resource  # that had failed there
     at_ns: int  # by this host's monotonic clock
@@ -264,7 +264,7 @@ class Ownership:
 
     @property
     def lineage(self) -> Lineage:
-        """The copy on this host, as another host needs it for containment.compare()."""
+        """The generations, domain and disk IDs of this host's copy, which another host needs to check containment."""
         attached = {each.disk: each.disk_id for each in self.volumes if each.content in TRACKED and each.disk_id}
         return Lineage(self.generations, self.domain, DiskLineage(attached, self.removed_disks))
 
@@ -296,7 +296,7 @@ class Ownership:
     def complete_generation(self) -> str:
         """The last generation, if this host's volumes have all of its writes; otherwise "".
 
-        Only meaningful for a guest that does not run here.
+        The result is meaningful only for a guest that does not run here.
         """
         is_known = self.copy is (Copy.CURRENT if self.is_owner else Copy.STALE) and not self.has_replica
         is_partial = any(each.content is VolumeContent.REPLICA for each in self.volumes)
@@ -319,12 +319,12 @@ class Ownership:
         return self.arbiter is ArbiterKind.CLUSTER and (self.cluster_uuid, self.host) != (cluster_uuid, host)
 
     def is_past(self, arbiter: ArbiterKind, term: int) -> bool:
-        """Return whether the record has a later term or another arbiter. Sessions of `term` may then store nothing."""
+        """Return whether the record has a term after `term` or another `arbiter`, so that their session is obsolete."""
         return self.arbiter is not arbiter or self.term > term
 
     @property
     def needs_shutdown_monitor(self) -> bool:
-        """Whether a domain without an engine needs a process for its shutdown actions. In a cluster, the agent acts."""
+        """Whether a domain of this guest needs a monitor while it has no engine. Only in a pair, which has no agent."""
         return self.arbiter is ArbiterKind.PAIR
 
     @property
@@ -334,7 +334,7 @@ class Ownership:
 
     @property
     def pending_boots(self) -> tuple[EpochId, ...]:
-        """The epochs of the boots from a standby's disks (see boots_from_disks()) whose guest has not started yet."""
+        """For a standby that is about to boot the guest from its disks, the epoch that they had reached; else empty."""
         return boots_from_disks(tuple({each.generation for each in self.volumes}))
 
     @property
@@ -353,7 +353,7 @@ class Ownership:
         return self.last_yield if self.last_yield and self.last_yield.boot_id == boot_id else None
 
     def has_booted_since(self, term: int) -> bool:
-        """Return whether the guest has booted here since the failover that began `term`, also after an override."""
+        """Return whether the guest has booted from this host's disks since the failover that began `term`."""
         return bool((self.failover and self.failover.booted) or (self.term > term and self.domain))
 
     def has_not_taken_over(self, term: int) -> bool:
@@ -374,8 +374,9 @@ class Ownership:
     # ------------------------------------------------------------ as the owner
 
     def started(self, domain: str, volumes: Iterable[VolumeRecord], *, inherit: bool) -> Ownership:
-        """Return the record for a domain that runs here with these volumes. `inherit`: its data descends from the
-        record's generations; otherwise it begins an unrelated history.
+        """Return a new record in which `domain` runs here on `volumes`. A new domain begins a new generation.
+
+        `inherit`: its data descends from the record's generations; otherwise it begins an unrelated history.
         """
         same = domain == self.domain and self.copy is Copy.CURRENT and inherit
         record = self if same else self._next_generation(inherit=inherit)
@@ -391,9 +392,9 @@ class Ownership:
         return replace(record, domain=domain, removed_disks=removed, accepted_volumes=accepted).with_volumes(attached)
 
     def protected_by(self, peer: PeerAddress, disks: Iterable[str]) -> Ownership:
-        """Return the owner's record once `peer` may have a replica of the guest with these `disks`.
+        """Return a new record for the owner, in which `peer` is the standby and may have a replica with these `disks`.
 
-        A failover would leave any other disk behind, so it counts as removed.
+        Any other disk is marked as removed from the guest, because a failover would leave it behind.
         """
         attached, volumes, removed = set(disks), [], dict(self.removed_disks)
         for volume in self.volumes:
@@ -412,8 +413,8 @@ class Ownership:
         )
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
-        """Return the record of a guest that continues or boots here without the consent of its peer or of etcd. For
-        `inherit` see started().
+        """Return a new record that makes this host the owner in `term`, without a standby and without the consent of
+        its peer or of etcd. It begins a new generation, which descends from the earlier ones only if `inherit`.
         """
         record = self._next_generation(inherit=inherit, override=True).in_term(term)
         return replace(
@@ -426,29 +427,30 @@ class Ownership:
         )
 
     def with_unrelated_history(self) -> Ownership:
-        """Return the owner's record once its volumes are not known to contain the record's generations. No other copy
-        is an ancestor of the result, so none is overwritten until an operator discards it.
+        """Return a new record whose only generation is a new one, for an owner whose volumes may not match its record.
+
+        No other host's copy is then an ancestor of this one, so none is overwritten until an operator discards it.
         """
         return self._next_generation(inherit=False)
 
     def diverged(self, conflict: Problem) -> Ownership:
-        """Return the owner's record once its volumes are found to differ from their replica."""
+        """Return a new record with `conflict` and an unrelated history, for volumes that differ from their replica."""
         return replace(self.with_unrelated_history(), conflict=conflict)
 
     def superseded(self) -> Ownership:
-        """Return the former owner's record after the guest has failed over to the peer. Its copy is then stale."""
+        """Return a new record that marks this host's copy as stale, because the guest has failed over to the peer."""
         return replace(self.outdated(), has_replica=False, replicated=True, promoted=False, domain="")
 
     # ------------------------------------------------------------ as the secondary
 
     def with_peer_mode(self, *, colo: bool) -> Ownership:
-        """Return the record with the mode in which the peer protects the guest. A cluster keeps that in etcd."""
+        """Return a new record that stores whether a pair's peer protects the guest in COLO mode. Unset in a cluster."""
         return replace(self, colo=colo and self.arbiter is ArbiterKind.PAIR)
 
     def standing_by(
         self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord], *, colo: bool = False
     ) -> Ownership:
-        """Return the record that makes this host the standby of `peer`, whose copy has the lineage `source`.
+        """Return a new record that makes this host the standby of `peer`, whose copy has the lineage `source`.
 
         Store it before the secondary writes that copy's data to `volumes`.
         """
@@ -478,8 +480,9 @@ class Ownership:
         )
 
     def without_replica(self, *, final: bool = False) -> Ownership:
-        """Return the record once this host has no replica of the guest's memory. `final`: the guest has shut down, and
-        the volumes have all its writes.
+        """Return a new record with `has_replica` cleared, because this host has dropped the guest's memory.
+
+        `final`: the guest has shut down, so also mark the replica's volumes as having all of its writes.
         """
         last = self.generations[-1] if self.generations else ""
         volumes = self._relabel(REPLICAS, VolumeContent.FINAL, last) if final else self.volumes
@@ -488,7 +491,7 @@ class Ownership:
     # ------------------------------------------------------------ requesting a term
 
     def with_intent(self, term: int) -> Ownership:
-        """Return the owner's record with its intent to request `term`, which is stored before the request to etcd.
+        """Return a new record with the owner's intent to request `term` from etcd. Store it before that request.
 
         Raises OwnershipError unless this host is the owner in a cluster, and `term` is the next term.
         """
@@ -497,10 +500,11 @@ class Ownership:
         return replace(self, intent=term)
 
     def with_disks_claimed(self, term: int) -> Ownership:
-        """Return the record with the intent to request `term` from etcd, for either host of a stopped guest.
+        """Return a new record with the intent to request `term` from etcd, so that this host owns a stopped guest.
 
-        On the standby, the final replica becomes the guest's own volumes, so it must have change logs by now. It then
-        equals a former owner's copy, and nothing has to be undone if the request loses. Raises OwnershipError.
+        On the standby, this also marks the replica's volumes as the guest's own, so they must have change logs by now.
+        Nothing has to be undone if the request loses. Raises OwnershipError unless `term` is the next term, and this
+        host is the owner, or the standby with all of the guest's writes.
         """
         if self.is_owner:
             return self.with_intent(term)
@@ -522,13 +526,13 @@ class Ownership:
         proof: str = "",
         handover: bool = False,
     ) -> Ownership:
-        """Return the record with the claim of the standby of `term`, which has stopped acknowledging.
+        """Return a new record with this host's claim to the guest, as the standby of `term` that no longer sends acks.
 
-        `epoch`: the one on its volumes. For the other arguments see FailoverRecord. Raises OwnershipError unless this
-        host is that standby.
+        `epoch`: the last one on its volumes. `complete`: they have every confirmed write. `proof`: the evidence that
+        the primary's guest has stopped. `handover`: this is a switchover.
 
-        In a pair, a `proof` that the old guest has stopped replaces that check. The replica is then all that is left of
-        the guest, even if the record was lost during the session, or is shared with the primary.
+        Raises OwnershipError in a cluster unless this host is that standby. A pair requires a `proof` instead, because
+        the replica is then all that is left of the guest, even if the record was lost or is shared with the primary.
         """
         if self.arbiter is ArbiterKind.PAIR:
             valid = proof != "" and self.term <= term
@@ -553,7 +557,7 @@ class Ownership:
     def claimed_without_memory(
         self, term: int, last: EpochId | None = None, boot_id: str = "", *, required: int = 0
     ) -> Ownership:
-        """Return the record with the claim of a standby that has only the guest's disks, and so has to boot it.
+        """Return a new record with the claim of a standby that has only the guest's disks, and so has to boot it.
 
         `last`: the last epoch in their journal. `required`: the owner's position (position.py), if it is known. Raises
         OwnershipError unless the disks are up to date, have reached that position, and are not used by a session.
@@ -571,8 +575,9 @@ class Ownership:
         return replace(record, failover=replace(record.failover, phase=FailoverPhase.CANCELLED), last_yield=None)
 
     def promotion_cancelled(self) -> Ownership:
-        """Return the record of a failover whose guest is never to start from the replica. Raises OwnershipError if the
-        guest may have run here.
+        """Return a new record whose failover is marked as cancelled, so that the guest never starts from the replica.
+
+        Raises OwnershipError if the guest may already have run here.
         """
         if self.failover is None or not self.never_ran:
             raise OwnershipError(
@@ -597,10 +602,10 @@ class Ownership:
     # ------------------------------------------------------------ adopting a term
 
     def adopted(self, record: TermRecord) -> Ownership:
-        """Return the record once this host has adopted its arbiter's `record`, in any role. Idempotent. Raises
-        OwnershipError for an obsolete one.
+        """Return a new record with the term, owner and standby of `record`, which the arbiter has decided. Idempotent.
 
-        Naming this host as the owner does not make its copy bootable. That copy must also be known to be current.
+        If this host becomes the owner, its copy is bootable only if it is also known to be current. Raises
+        OwnershipError if `record` is obsolete.
         """
         if record == self.term_record:
             return self
@@ -609,10 +614,10 @@ class Ownership:
         return self._adopted(self.host, record, self.peer if self.arbiter is ArbiterKind.PAIR else None)
 
     def adopted_in_cluster(self, host: HostId, record: TermRecord, peer: PeerAddress | None) -> Ownership:
-        """Return the record once this host, whose ID is `host`, has adopted `record` from etcd. Raises OwnershipError.
+        """Return a new record with the term, owner and standby of `record`, which is from etcd. Raises OwnershipError.
 
-        A guest of a pair thereby joins the cluster. `peer`: the standby if this host is the owner, otherwise the owner.
-        The `colo` flag is cleared, because the guest's spec has the mode.
+        A guest of a pair thereby joins the cluster. `host`: this host's ID. `peer`: the standby if this host is the
+        owner, otherwise the owner. The `colo` flag is cleared, because a cluster keeps the mode in etcd.
         """
         if self.arbiter is ArbiterKind.CLUSTER:
             if (self.host, self.term_record) == (host, record):
@@ -627,7 +632,7 @@ class Ownership:
         return replace(self, arbiter=ArbiterKind.CLUSTER, intent=0, colo=False)._adopted(host, record, peer)
 
     def left_cluster(self) -> Ownership:
-        """Return the record as that of a pair, after the guest has left the cluster. Idempotent.
+        """Return this record converted to a pair's, for a guest that has left the cluster. Idempotent.
 
         Raises OwnershipError while a failover to this host is in progress (`awaits_etcd`).
         """
@@ -642,8 +647,8 @@ class Ownership:
         return replace(record, up_to_date=False)._with_roles(THIS_HOST if self.is_owner else self._peer_address, None)
 
     def orphaned(self) -> Ownership:
-        """Return the record after leaving a cluster that may have given the guest to another host. The copy boots only
-        after an override, and keeps its generations, which guard it against an overwrite.
+        """Return a pair's record with an unknown owner, for a host that leaves a cluster which may have given the guest
+        away. The copy here boots only after an override, and keeps its generations, which guard it from an overwrite.
         """
         if self.arbiter is ArbiterKind.PAIR:
             return self
@@ -742,36 +747,36 @@ class Ownership:
     # ------------------------------------------------------------ by an operator, or by accident
 
     def outdated(self) -> Ownership:
-        """Return the record of a copy whose disks must not boot, because another host has the guest."""
+        """Return a new record that marks this host's copy as stale, so it cannot boot: another host has the guest."""
         record = self._with_roles(self._peer_address, None) if self.is_owner else self
         return replace(record, copy=Copy.STALE)
 
     def discarded(self) -> Ownership:
-        """Return the record of a copy that an operator has discarded: it may be overwritten, and cannot boot."""
+        """Return a new record that marks this host's copy as discarded: it may be overwritten, and cannot boot."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.DISCARDED)
         record = self.restored()._with_roles(self._peer_address, None)
         return replace(record, copy=Copy.STALE, has_replica=False, replicated=False, volumes=volumes, conflict=None)
 
     def accepted(self) -> Ownership:
-        """Return the record after an operator has accepted a stopped guest's volumes as they are.
+        """Return a new record for a stopped guest whose volumes an operator has accepted as they are (`disk accept`).
 
-        Its disks, except removed ones, begin a history that is unrelated to any other copy.
+        The guest's disks, except removed ones, begin a history that is unrelated to any other host's copy.
         """
         volumes = self._relabel((*TRACKED, VolumeContent.BLANK, VolumeContent.DISCARDED), VolumeContent.UNKNOWN)
         replicated = self.replicated and self.arbiter is ArbiterKind.CLUSTER
         return replace(self.with_unrelated_history(), domain="", volumes=volumes, replicated=replicated)
 
     def with_accepted(self, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
-        """Return the record with an operator's consent to boot these disks from these volumes, and from no others.
+        """Return a new record with an operator's consent to boot from `volumes`, whose keys are the disks' names.
 
-        Each of them gets a new disk ID at that boot.
+        These disks then boot from no other volume, and each gets a new disk ID at that boot.
         """
         return replace(self, accepted_volumes={**self.accepted_volumes, **volumes})
 
     def without_volume(self, identity: str) -> Ownership:
         """Return the record without the volume that has this identity, because it is deleted or another guest uses it.
 
-        Its disk counts as removed, whatever the volume has contained. Otherwise any volume would boot as a new disk.
+        Its disk is marked as removed, so that the start gate does not take another volume of that name for a new disk.
         """
         removed = dict(self.removed_disks)
         for each in self.volumes:
@@ -782,11 +787,11 @@ class Ownership:
         return replace(self, volumes=rest, removed_disks=removed, up_to_date=self.up_to_date and not was_used)
 
     def unassigned(self, volume: VolumeRecord) -> Ownership:
-        """Return the record after an operator has unassigned `volume` from the guest. The volume keeps its data.
+        """Return a new record without `volume`, which an operator has unassigned from the guest. Its data stays.
 
-        A current copy continues with its other disks. Any other copy is useless without one of its disks, so it becomes
-        unknown, and can no longer count as contained in the peer's. All of its disks then count as removed, because a
-        forced start accepts any other volume of an unknown copy.
+        If it held one of the guest's disks, this host's copy becomes unknown, unless it is current and has other disks.
+        An unknown copy never counts as contained in the peer's. All of its disks are marked as removed, because a
+        forced start would otherwise accept any volume for them.
         """
         record = self.without_volume(volume.identity)
         others = [each.disk for each in record.volumes if each.content in TRACKED]
@@ -816,10 +821,10 @@ class Ownership:
         )
 
     def with_volumes(self, volumes: Iterable[VolumeRecord]) -> Ownership:
-        """Return the record with these volumes. Each replaces an entry with its path or its identity. The generations
-        describe only one volume for each disk, so its previous one stays assigned with unknown content.
+        """Return a new record with `volumes` added. Each replaces any entry with the same path or identity.
 
-        A disk that loses its volume to a replacement counts as removed. Otherwise any volume would boot as a new disk.
+        A disk has only one volume, so a previous one stays assigned with unknown content. A disk that is left without a
+        valid volume is marked as removed, so that the start gate does not take its next volume for a new disk.
         """
         new = tuple(volumes)
         taken = {name for volume in new for name in (volume.path, volume.identity)}
@@ -862,7 +867,7 @@ class Ownership:
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """A copy of the guest on another host, described by its ancestry."""
+    """The ancestry of one host's copy of a guest: its generations, its domain, and the IDs of its disks."""
 
     generations: tuple[str, ...]
     domain: str = ""  # identity_of() its domain; "": it does not run

@@ -43,7 +43,7 @@ def adopt(
 ) -> Ownership:
     """Adopt `record` from etcd into the guest's ownership record, and issue or withdraw its permit to match.
 
-    For the arguments see Ownership.adopted_in_cluster(). Raises OwnershipError and StateError.
+    `host`: this host's ID. `peer`: the guest's other host. Returns the new record. Raises OwnershipError, StateError.
     """
     return update(
         records,

@@ -34,7 +34,7 @@ def load_position(host_dir: Path, record: Ownership) -> EpochId | None:
 
 
 def position_of(record: Ownership, stored: EpochId) -> EpochId | None:
-    """Return the stored position, unless the copy has since been discarded, or replaced by the standby's. Pure."""
+    """Return the position `stored`; None if this host's copy was since discarded or replaced by the standby's. Pure."""
     is_own = any(each.content is VolumeContent.GUEST for each in record.volumes)
     is_replaced = any(each.term == stored.term for each in boots_from_disks(record.generations))
     return stored if is_own and not is_replaced else None
@@ -50,7 +50,7 @@ class PositionWriter:
     def __init__(
         self, term: int, store: Callable[[EpochId], None], run: Callable[[Callable[[], None]], object]
     ) -> None:
-        """`run` executes calls in order on another thread, because `store` waits for storage."""
+        """`store` writes a position. It waits for storage, so `run` must execute calls in order on another thread."""
         self._term, self._store, self._run = term, store, run
         self._epoch = self._due = 0
 
@@ -64,7 +64,9 @@ class PositionWriter:
             self._advance(epoch)
 
     def unbuffered(self, next_epoch: int) -> None:
-        """Record that output leaves without an ack. The standby is up to date again in `next_epoch` at the earliest."""
+        """Store `next_epoch` as the position, because output now leaves without an ack, and so the standby's disks may
+        lack confirmed writes until that epoch.
+        """
         self._advance(next_epoch)
 
     def _advance(self, epoch: int) -> None:

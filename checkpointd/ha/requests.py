@@ -52,7 +52,10 @@ class Metrics(Request[str]):
 
 @dataclass(frozen=True)
 class Standalone(Request[int]):
-    """Continue without the secondary, whose host is off. Return the ns since its last message; 0: there was none."""
+    """Make a primary continue without its secondary, whose host is off.
+
+    Return the ns since the secondary's last message; 0: there was none.
+    """
 
     guest: str
     outlasts_caller = True
@@ -68,10 +71,7 @@ class Switchover(Request[None]):
 
 @dataclass(frozen=True)
 class Reload(Request[OptionsStatus]):
-    """Read the options again, and apply all changes or none.
-
-    Return the status of the options that are then in effect.
-    """
+    """Make a primary reread its options, and apply all changes or none. Return the options that are then in effect."""
 
     overrides: Mapping[str, str] | None = None  # all of them, as in OptionsStatus; None: unchanged
     changes: Mapping[str, str] | None = None  # added to them by the primary, so that concurrent requests lose none
@@ -94,14 +94,14 @@ class Resize(Request[None]):
 
 @dataclass(frozen=True)
 class SetLearner(Request[None]):
-    """End the copy to the guest's learner, if any, and begin one to `host`."""
+    """Make a primary stop sending the guest's disks to its learner, if any, and begin to send them to `host`."""
 
     host: Host | None
 
 
 @dataclass(frozen=True)
 class Detach(Request[None]):
-    """Exit at once, without a message to the secondary. Blocked output stays blocked."""
+    """Make a primary exit at once, without a message to its secondary. Blocked output stays blocked."""
 
 
 # -------------------------------------------------------------------- to the secondary
@@ -109,7 +109,7 @@ class Detach(Request[None]):
 
 @dataclass(frozen=True)
 class ReloadSecondary(Request[tuple[bool, int | None]]):
-    """Read the options again, and apply the reloadable ones. Return whether any has changed, and --sync-rate."""
+    """Make the secondary reload its options. Return whether a reloadable one has changed, and the new --sync-rate."""
 
     outlasts_caller = True
 
@@ -133,7 +133,7 @@ class Failover(Request[None]):
 
 @dataclass(frozen=True)
 class Evict(Request[None]):
-    """Close the guest's volumes, and drop its memory."""
+    """Make the secondary close a guest's volumes and drop its replica, so that an operator's command can use them."""
 
     guest: str
     reason: str
@@ -151,7 +151,7 @@ class Claim(Request[None]):
 
 @dataclass(frozen=True)
 class Promote(Request[None]):
-    """Adopt the record with which the claim has won, and begin to start the guest."""
+    """Make the secondary adopt `record`, with which its claim has won in etcd, and begin to start the guest."""
 
     guest: str
     record: TermRecord
@@ -192,7 +192,10 @@ class FreeRetainedMemory(Request[None]):
 
 @dataclass(frozen=True)
 class Quiesce(Request[dict[str, Any]]):
-    """Keep a replica's volumes at one epoch, for a snapshot. Return the lease's "token", the "epoch" and its "time"."""
+    """Keep a replica's volumes at one epoch, so that a snapshot can be taken, under a lease of `timeout_ns`.
+
+    Return the "token" that renews or ends the lease, the "epoch", and that epoch's "time".
+    """
 
     guest: str
     timeout_ns: int
@@ -298,7 +301,7 @@ class RunCommand(Request[CommandResult]):
 
 @dataclass(frozen=True)
 class CachedState(Request[ClusterState | None]):
-    """Return the agent's copy of etcd."""
+    """Return the cluster's state as the agent has last read it from etcd; None: the agent has no such state."""
 
 
 @dataclass(frozen=True)
@@ -311,7 +314,7 @@ class SparseDisks(Request[dict[str, int]]):
 
 @dataclass(frozen=True)
 class PrepareStandby(Request[Problem | None]):
-    """Check that the host can be the guest's standby, and create its volumes. Return why it cannot."""
+    """Check that the host can be the guest's standby, and create its volumes. Return the obstacle; None: it can."""
 
     spec: GuestSpec
     owner: Host
@@ -342,7 +345,8 @@ class PlanConversion(Request[Conversion]):
 
 @dataclass(frozen=True)
 class Convert(Request[str]):
-    """Convert a guest that runs on the host as PlanConversion has described. See Hypervisor.convert().
+    """Make the changes that a guest on the host needs to join the cluster, as PlanConversion has listed them. That may
+    restart it. Return the path of the backup of its configuration file; "": the file is unchanged.
 
     The host computes the plan again, so a caller cannot choose the content of a file.
     """
@@ -363,7 +367,7 @@ class DescribeGuest(Request[DomainInfo]):
 
 @dataclass(frozen=True)
 class Redefine(Request[Definition]):
-    """Return a guest's definition after an edit. Fail if the host, its owner, could not boot it. Nothing changes."""
+    """Return a guest's definition with `edit` applied, without storing it. Fail if its owner could not boot that."""
 
     spec: GuestSpec
     edit: Edit
@@ -392,8 +396,8 @@ class CheckAddedDisks(Request[AddedDisks]):
 
 @dataclass(frozen=True)
 class OccupiedVolumes(Request[str]):
-    """Describe the other data that the host has at the paths of added disks, with the commands that discard it; "": it
-    has none. Nothing changes.
+    """Return a text on any existing data that the host has at the volume paths of disks that `configure` adds, with the
+    commands that discard it; "": there is none. Nothing changes.
     """
 
     info: DomainInfo
@@ -428,7 +432,10 @@ class ReadPairState(Request[PairState]):
 
 @dataclass(frozen=True)
 class SampleReplica(Request[Extents]):
-    """Close the volumes of the guest's replica. Return the extents that the owner must read to allow PurgeVolumes."""
+    """Close the volumes of a guest's replica, and return the extents that their containment check compares.
+
+    The caller has the owner read those extents (ReadCopy), and passes the result to PurgeVolumes.
+    """
 
     uuid: Uuid
     timeout = TOOLSTACK_TIMEOUT
@@ -436,7 +443,7 @@ class SampleReplica(Request[Extents]):
 
 @dataclass(frozen=True)
 class ReadCopy(Request[SourceCopy]):
-    """Describe the host's copy of the guest, with its content at these extents."""
+    """Return the lineage of the host's copy of a guest, and its checksums at `extents`, for a containment check."""
 
     uuid: Uuid
     extents: Extents

@@ -68,7 +68,7 @@ class Host:
 
     @property
     def after_boot(self) -> Host:
-        """The host's entry after its next boot: a drain for the shutdown has ended, and an operator's remains."""
+        """Return this entry as of the host's next boot, which ends a shutdown's drain but not an operator's."""
         return replace(self, drain=Drain.OPERATOR if self.drain in (Drain.OPERATOR, Drain.BOTH) else None)
 
     @property
@@ -142,7 +142,7 @@ class GuestSpec:
 
     @property
     def change_host(self) -> HostId | None:
-        """The only host that can boot with `change`, because that adds or resizes a disk; None: any host can."""
+        """The only host that can boot the pending `change`, if that adds or resizes a disk; None: any host can."""
         return self.change.host if self.change and self.change.info.disks.items() - self.info.disks.items() else None
 
     @property
@@ -190,7 +190,7 @@ class ClusterState:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The etcd cluster to which the content belongs. In a restored etcd, it differs from the ID in the replies."""
+    """The cluster's IDs, as stored in etcd. After a restore, `cluster_id` differs from the ID that etcd reports."""
 
     state_version: int = field(default=state_file.VERSION, kw_only=True)  # of all values; first, as in a state file
     cluster_id: str

@@ -80,13 +80,13 @@ def admit(
     prepare: Callable[[], object] = lambda: None,
     run_dir: Path | None = None,
 ) -> None:
-    """Permit a domain to run with these volumes, by the guest's names for them, and store that it begins a generation.
-    Call it again for each further device of the domain. The caller has ruled out a second_domain().
+    """Check that a new domain may run on the volumes `disks`, and record that it begins a generation. Call this again
+    for each further device of the domain. The caller has checked that the guest has no other domain here.
 
-    `domain`: its identity_of(). `incoming`: see StartAttempt. `exclusive`: refuse a volume that is in use.
-    `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
-    grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a guest of a
-    cluster is refused.
+    `domain`: its identity_of(). `incoming`: its memory comes from another host, as in a failover. `exclusive`: refuse a
+    volume that is in use. `patience`: s to wait for the secondary to drop the replica of the guest's last domain.
+    `prepare` creates or grows the volumes, and is called only if the guest may start. `run_dir`: has the permits;
+    without it a guest of a cluster is refused.
 
     Raises OwnershipError, VolumeError or StateError, and then no valid record of this guest has changed.
     """
@@ -140,10 +140,10 @@ def admit(
 
 
 def second_domain(uuid: str, domid: int | None) -> OwnershipError:
-    """Return the error that refuses a second domain of a guest. `domid`: the first; None: it is starting or ending.
+    """Return the error that refuses to start a guest which already has a domain on this host.
 
-    The ownership record describes only one domain, whose primary relies on its generations and on `replicated`. Before
-    that primary has a session, the secondary would not object to a second one.
+    `domid`: that domain's; None: it is starting or ending. The ownership record can describe only one domain, and the
+    secondary does not object to a second one until the first has a session.
     """
     domain = "a domain" if domid is None else f"domain {domid}"
     return OwnershipError(
@@ -153,14 +153,16 @@ def second_domain(uuid: str, domid: int | None) -> OwnershipError:
 
 
 def _is_lost(record: Ownership, disks: Mapping[str, Path]) -> bool:
-    """Return whether this host has had a record of the guest, and does not have the current one."""
+    """Return whether the guest's record was removed or restored. A volume's label shows that a record has existed."""
     if record.copy is Copy.UNKNOWN:
         return True
     return not (record.term or record.volumes) and record.uuid in map(volumes.label_of, disks.values())
 
 
 def lost_record(record: Ownership, name: str, found: Sequence[VolumeProbe]) -> Ownership:
-    """Return a replacement for a lost record: an unknown copy, with the name and volumes that an override needs."""
+    """Return a replacement for a lost ownership record. It marks this host's copy as unknown, and has the guest's
+    `name` and the volumes `found`, so that an operator can override the refusal to start it.
+    """
     present = (
         VolumeRecord(each.path, each.identity, VolumeContent.UNKNOWN, each.disk) for each in found if each.identity
     )
@@ -197,8 +199,8 @@ def wait(
     *,
     run_dir: Path | None = None,
 ) -> None:
-    """Wait until a guest that reboots would be admitted, or until `stopped` returns True. `report` gets the reason once
-    the wait has taken REBOOT_TIMEOUT. Raises OwnershipError if only an operator can resolve it, and StateError.
+    """Wait until the start gate would admit a rebooting guest, or until `stopped` returns True. After REBOOT_TIMEOUT,
+    `report` gets the reason for the wait. Raises OwnershipError for a refusal that needs an operator, and StateError.
     """
     report_at, reported = time.monotonic() + REBOOT_TIMEOUT, None
     while not stopped() and (refusal := check(records, records.load(uuid), StartAttempt(""), run_dir)):
@@ -220,10 +222,10 @@ def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
 
 
 def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -> Ownership:
-    """Return the record for a domain that already runs here. `disks`: from probe_open().
+    """Return `record` updated with the domain `info`, which already runs here on the volumes `disks`.
 
-    The domain may be missing from the record: it was started by a failover or had no record yet, or the record was
-    lost. If the gate would have refused it, it begins an unrelated history, which can overwrite no other copy.
+    The record lacks that domain if a failover has started it, or if the record is new or was lost. A domain that the
+    start gate would have refused begins an unrelated history, so that it can overwrite no other host's copy.
     """
     start = StartAttempt(identity_of(info), disks)
     return _started(record, info.name, start, trusted=start_rules.may_start(record, start, None) is None)
@@ -241,9 +243,10 @@ def _started(record: Ownership, name: str, start: StartAttempt, *, trusted: bool
 def query_peer(
     records: OwnershipStore, record: Ownership, disks: Mapping[str, Path], *, domain: str = "", discarded: bool = False
 ) -> Problem | None:
-    """Return the objection of the guest's secondary to the guest running here; None: it has none. If the query fails,
-    the code is PEER_UNREACHABLE. `disks`: where to read volumes, if not at their recorded paths. For the other
-    arguments see StartRequest.
+    """Ask the guest's secondary whether the guest may run here, and return its objection; None: it has none.
+
+    A failed query returns PEER_UNREACHABLE. `disks`: where to read volumes, if not at their recorded paths. `domain`:
+    the guest's identity_of(), if it runs here. `discarded`: an operator has discarded this host's copy.
     """
     assert record.peer is not None, "the caller has checked it"
     failures = []
@@ -315,7 +318,8 @@ def read_content(
 ) -> dict[str, ContentReport]:
     """Return the checksums of the `extents` that the peer has requested of the guest's volumes, by disk.
 
-    `eras`: Tracker.read of each disk of a running guest. Its exceptions are passed on, except OSError and ValueError.
+    `eras`: for each disk of a running guest, a function that reads its era map. Only its OSError and ValueError are
+    caught.
     """
     return {
         disk: ChangeLog(records.host_dir, uuid, disk).report(disks[disk], wanted, eras.get(disk))
@@ -333,10 +337,10 @@ def _unreachable(message: str) -> Problem:
 
 
 def probe(disk: str, path: Path, known: VolumeRecord | None = None) -> VolumeProbe:
-    """Inspect a volume that no guest is writing to. `known`: the record's entry for its path. Raises VolumeError.
+    """Return the identity of a volume that no guest is writing to, and whether it is blank. Raises VolumeError.
 
-    A missing volume counts as blank. No daemon can wait until a block device has been read. So that is blank only if it
-    is thin and has no mapped block, or has not been written to since `disk assign` read all of it.
+    A missing volume counts as blank. Reading a block device takes too long, so one is blank only if it is thin and has
+    no mapped block, or is unchanged since `disk assign` found it blank. `known`: its entry in the ownership record.
     """
     try:
         identity = volumes.identity(path)
@@ -361,8 +365,8 @@ def probe_paths(disks: Mapping[str, Path]) -> list[VolumeProbe]:
 
 
 def probe_open(record: Ownership, disks: Mapping[str, OpenVolume]) -> list[VolumeProbe]:
-    """Identify the volumes of a running guest (Hypervisor.open_volumes()), without reading them. The gate or the
-    secondary has verified them when they were opened.
+    """Return the identity of each open volume of a running guest. They are not read, and count as intact: the
+    start gate or the secondary has verified it before it was opened.
     """
     found = []
     for disk, volume in disks.items():
@@ -432,10 +436,9 @@ def require_unused(path: Path, root: Path = volumes.ROOT) -> None:
 
 
 def owners_of(records: OwnershipStore, identity: str) -> list[Ownership]:
-    """Return the records that list the volume with this identity. Raises StateError if an unreadable one may.
+    """Return the ownership records that list the volume with this identity.
 
-    A volume leaves one record before it enters another. So an unreadable record does not prevent the boot or the
-    failover of another guest on that guest's own volumes.
+    Raises StateError if some record is unreadable, unless a valid one lists the volume: a volume is in only one record.
     """
     unreadable: dict[str, StateError] = {}
     owners = [each for each in records.records(unreadable) if identity in (volume.identity for volume in each.volumes)]
@@ -445,9 +448,10 @@ def owners_of(records: OwnershipStore, identity: str) -> list[Ownership]:
 
 
 def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) -> None:
-    """Remove a volume from the records of other guests. Raises VolumeError if one of them may not start from it.
+    """Remove a volume from the ownership records of guests other than `uuid`. Raises VolumeError if its guest may not
+    start from it on this host, because the data may then be stale.
 
-    A guest whose configuration has no `uuid` gets a new one at each start, and finds its volumes under the last one.
+    A guest whose configuration has no `uuid` gets a new one at each start, so its volumes are recorded under the last.
     """
 
     def without(other: Ownership) -> Ownership:

@@ -67,7 +67,7 @@ def displaced_disks(record: Ownership, probe: VolumeProbe) -> list[str]:
 
 
 def disks_of(record: Ownership, probe: VolumeProbe) -> list[str]:
-    """Return the names of the disk as which a volume is attached now, and of any disk as which it is recorded."""
+    """Return the name of the disk that a volume is attached as, and of any disk that `record` lists it for, sorted."""
     return sorted({probe.disk, *(each.disk for each in record.volumes if each.identity == probe.identity)})
 
 
@@ -86,7 +86,7 @@ class StartAttempt:
 def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> Problem | None:
     """Return why a domain of the guest may not run on this host; None: it may.
 
-    `peer`: the objection() of the guest's other host, PEER_UNREACHABLE if the query has failed, or None.
+    `peer`: the objection of the guest's other host, or PEER_UNREACHABLE if the query has failed; None: there is none.
     """
     guest = shlex.quote(record.display_name)
     force = f"`checkpointd standalone {guest} --force`"
@@ -135,7 +135,7 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
 
 
 def _not_current(record: Ownership) -> Problem:
-    """Describe why this host's copy is not the one to start."""
+    """Return the refusal to start a guest whose copy on this host is stale, of unknown origin, or a replica."""
     guest = shlex.quote(record.display_name)
     standalone, failover = f"`checkpointd standalone {guest} --force`", f"`checkpointd failover {guest} --force`"
     if record.arbiter is ArbiterKind.CLUSTER and not record.is_owner:
@@ -243,7 +243,9 @@ def no_permit(record: Ownership) -> Problem:
 
 
 def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
-    """Return whether may_start() needs the peer's objection. It does not for a further device of a running domain."""
+    """Return whether the guest's other host must be asked before this start. Not if there is none to ask, in a
+    failover, or for a further device of a running domain.
+    """
     running = record.copy is Copy.CURRENT and start.domain != "" and start.domain == record.domain
     return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
 

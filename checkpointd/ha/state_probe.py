@@ -1,6 +1,6 @@
-"""Tests each directory to which a change of the owner writes, and maintains the space that is reserved for that.
+"""Tests that the directories which a failover or switchover writes to are usable, and refills their reserved space.
 
-A protected guest needs no new file for hours. Without this test, only the recovery from another fault would find one.
+A protected guest needs no new file for hours, so a failed directory would otherwise be noticed only during a recovery.
 """
 
 from __future__ import annotations
@@ -33,7 +33,11 @@ _PROCESS_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # no eviden
 def state_directory_probe(
     records: OwnershipStore, run_dir: Path, others: Mapping[Path, int], clock: Callable[[], int], *, full: Condition
 ) -> Probe:
-    """Return a probe that is not started yet. For the arguments, see StateDirectoryTest."""
+    """Return a probe, not started yet, that periodically tests whether the state and run directories can be written.
+
+    `others`: further directories to test, each with the bytes that a guest's start needs there. `full`: the condition
+    to report if the state directory has only its reserved space left, or another directory is unusable.
+    """
     hint = f"Check its file system, and those of {', '.join(map(str, (run_dir, *others)))}, with `dmesg`."
     hung = _failed(records.state_dir, "does not complete a write", hint)
     test = StateDirectoryTest(records, run_dir, others, full)
@@ -41,13 +45,15 @@ def state_directory_probe(
 
 
 class StateDirectoryTest:
-    """Each call creates, writes and syncs a file beside the records, and then tests the other directories. It blocks
-    while one of their file systems does.
+    """A callable that tests whether the state directory, and each directory that a guest's start needs, can be written.
+
+    A call blocks while one of their file systems hangs.
     """
 
     def __init__(self, records: OwnershipStore, run_dir: Path, others: Mapping[Path, int], full: Condition) -> None:
-        """`others`: see Hypervisor.start_directories. `full`: the condition while only reserved space is left for
-        records, or another directory is unusable. That suffices to keep running a guest, but not to receive one.
+        """`others`: further directories to test, each with the bytes that a guest's start needs there. `full`: the
+        condition to report if the state directory has only its reserved space left, or another directory is unusable. A
+        host can then keep running a guest, but cannot receive one.
         """
         self._run_dir = run_dir
         self._others = {run_dir: RUN_BYTES, **others}
@@ -80,7 +86,7 @@ class StateDirectoryTest:
         return identity != self._identity
 
     def _write(self) -> int:
-        """Test the directory of the records, and return the number of guests for which space is kept."""
+        """Refill the reserved space, and write and sync a test file. Return for how many guests space is reserved."""
         if self._records.directory.exists():
             self._directory = self._records.directory
         guests = max(2, sum(name.endswith(".json") for name in os.listdir(self._directory)))

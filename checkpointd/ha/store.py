@@ -69,8 +69,9 @@ class OwnershipStore:
         files: FileSystem = REAL,
         identify: Callable[[int], str] = file_id,
     ) -> None:
-        """`namespace`: that of embedded guests, each of which is a separate host; None: the host is this machine.
-        Tests replace `files` and `identify` by a disk that crashes.
+        """`namespace`: for embedded guests, the name of their simulated host; None: the host is this machine.
+
+        `files` and `identify` access the file system. Tests replace them by a disk that crashes.
         """
         self.state_dir = state_dir
         self.namespace = namespace
@@ -233,8 +234,9 @@ class EpochAllocator:
         self._early = JobThread("reserve-epochs")
 
     def reserve(self, epoch: int) -> None:
-        """Make sure that `epoch` is reserved before the engine uses it. When half a block is left, more numbers are
-        reserved in the background. Only once none is left does this wait for the disk, or raise StateError.
+        """Make sure that the number `epoch` is reserved on stable storage. Call this before the engine uses it.
+
+        Numbers are reserved ahead in the background, so this blocks or raises StateError only if they have run out.
         """
         if epoch >= self._end:
             self._early.wait()
@@ -266,7 +268,10 @@ class DaemonLock(Closing):
     """Keeps a second daemon of the same kind from using a state directory, until close() or the end of the process."""
 
     def __init__(self, state_dir: Path, uuid: str | None = None, *, agent: bool = False) -> None:
-        """`uuid`: the guest of a primary; None: the secondary, or the `agent`. Raises LockedError, StateError."""
+        """Take the lock of the primary for the guest `uuid`, or of the `agent`, or by default of the secondary.
+
+        Raises LockedError if another process holds it, and StateError.
+        """
         path = state_dir / "locks" / "agent" if agent else _lock_path(state_dir, uuid)
         try:
             make_directory(path.parent)
@@ -334,7 +339,7 @@ def _encode(record: Ownership, file: str, update: int) -> bytes:
 
 
 def _decode(data: bytes, path: Path) -> _RecordFile:
-    """The inverse of _encode(), for the content of `path`. Raises NewerStateError and ValueError."""
+    """Verify and decode `data`, the content of the record file `path`. Raises NewerStateError and ValueError."""
     state_file.check(data, path)
     body, _, checksum = data.partition(b"\n")
     if checksum != hashlib.sha256(body).hexdigest().encode() + b"\n":

@@ -58,5 +58,5 @@ class TermRecord:
         return self.cause is Cause.STOP
 
     def next(self, owner: HostId, standby: HostId | None, cause: Cause) -> TermRecord:
-        """Return a successor of this record."""
+        """Return the record of the next term, with this owner, standby and cause."""
         return TermRecord(self.term + 1, owner, standby, cause)

@@ -51,10 +51,10 @@ class Fence(Protocol):
         ...
 
     def begin_attempt(self, alive_ns: int, cancelled: Callable[[], bool]) -> None:
-        """Prepare the next call of fence().
+        """Set the parameters of the next call of fence(). A fence may ignore those that it does not need.
 
-        `alive_ns`: when the host was last known to be alive; an earlier power-off is no proof. `cancelled` is polled,
-        and aborts fence() by returning True. A fence that neither shares its results nor runs a program ignores both.
+        `alive_ns`: when the peer's host was last known to be alive; a power-off before that time is no proof.
+        `cancelled` is polled during fence(), and aborts it by returning True.
         """
         return
 

@@ -38,7 +38,7 @@ class CommandFence(HostFence):
         check: Sequence[str] | None = None,
         cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`check`: the command of --fence-check, if any. `cancelled`: see HostFence."""
+        """`check`: the command of --fence-check, if any. `cancelled` is polled, and aborts fence() if it is True."""
         super().__init__(target, cancelled)
         self.testable = check is not None
         self._command = command

@@ -19,7 +19,7 @@ CHECK_VALID_NS: Final = 50_000_000_000
 
 
 class DeviceFence(HostFence):
-    """Powers the peer's host off: `off`, and then `status` until it reports off. Nothing else is proof.
+    """Powers the peer's host off with fence agents. A fence succeeds only once their `status` action reports off.
 
     All guests and daemons of this host share one power-off. A second one could hit the host after an operator has
     switched it on again.
@@ -32,7 +32,7 @@ class DeviceFence(HostFence):
         run_dir: Path,
         cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`devices`: those of one host, in the order in which they are tried. `cancelled`: see HostFence."""
+        """`devices`: the peer's, in the order to try them. `cancelled` is polled, and aborts fence() if it is True."""
         super().__init__(target, cancelled)
         self._devices = devices
         self._run_dir = run_dir
@@ -49,8 +49,9 @@ class DeviceFence(HostFence):
         return None
 
     def check(self) -> Problem | None:
-        """Check that every device reports the host as on. Takes at most CHECK_TIMEOUT, after waiting as long for the
-        check of another guest.
+        """Check that every fence device reports the peer's host as on, and return the problem if not.
+
+        Takes at most CHECK_TIMEOUT, after waiting as long for another guest's check, whose result may be reused.
         """
         now_ns = time.monotonic_ns()
         oldest_ns = max(self._target.alive_ns, now_ns - CHECK_VALID_NS)
@@ -120,8 +121,9 @@ def _agents(device: FenceDevice) -> list[FenceAgent]:
 
 
 def _cut_power(agents: Sequence[FenceAgent], deadline: Deadline) -> int:
-    """Cut the power of all supplies of a host. Return a time (ns) after which each of them has reported off. Raises
-    FenceAgentError.
+    """Switch off a host's power supplies, one for each agent, and wait until all report off. Raises FenceAgentError.
+
+    Returns the monotonic time (ns) between the last `off` action and the first query.
     """
     for agent in agents:
         agent.validate(deadline)

@@ -89,8 +89,8 @@ class FenceAgent:
         return f"{self._name} with {self._file}"
 
     def validate(self, deadline: Deadline) -> None:
-        """Compare the options with the agent's metadata. With a misspelt name, the agent would use a default, and
-        might switch another outlet.
+        """Raise FenceAgentError unless the agent's metadata lists the required actions, and each option in the options
+        file. For a misspelt option, the agent would use a default, and might switch another outlet.
         """
         outcome = self._run(("-o", "metadata"), b"", deadline)
         if outcome.code != 0:
@@ -112,7 +112,10 @@ class FenceAgent:
                 )
 
     def require_address(self) -> None:
-        """Check that the device is not given by a host name. The name server may run on the host that is fenced."""
+        """Raise FenceAgentError if the options give the fence device by a host name instead of an IP address.
+
+        The name server may run on the host that is fenced.
+        """
         port_as_ip = any(option.name.replace("-", "_") == "port_as_ip" for option in self._options)
         names = ("ip", "ipaddr", "plug", "port") if port_as_ip else ("ip", "ipaddr")
         for option in self._options:
@@ -121,7 +124,7 @@ class FenceAgent:
                 raise self._misconfigured(f"line {option.line} needs a name server", "Use the device's IP address.")
 
     def power_off(self, deadline: Deadline) -> None:
-        """Request the power-off. Success is no proof: some devices reply before they switch."""
+        """Run the agent's `off` action. Success does not prove that the power is off: some devices reply too early."""
         outcome = self._act("off", deadline)
         if outcome.code != 0:
             raise self._failed("off", outcome, deadline)

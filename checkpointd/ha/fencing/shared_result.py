@@ -42,8 +42,10 @@ def share(
     produce: Callable[[], DeviceResult],
     deadline: Deadline,
 ) -> DeviceResult:
-    """Return the stored result `name` if it is `usable`. Otherwise call `produce`, and store its result unless the
-    operation was cancelled. While another caller produces one, wait for it until the `deadline`.
+    """Return the result of using a fence device, from the file `name` if another caller has stored a `usable` one.
+
+    Otherwise call `produce`, and store its result, except a failure after a cancellation. While another caller is
+    producing a result, wait for it until the `deadline`.
     """
     with contextlib.ExitStack() as stack:
         try:
@@ -66,7 +68,7 @@ def share(
 
 
 def _directory(run_dir: Path) -> Path:
-    """Create the directory of the results. Raises OSError, also if another user could forge a result there."""
+    """Create and return the directory for shared fence results. Raises OSError, also if others could write to it."""
     directory = run_dir / "fence"
     make_private_directory(directory)
     for status in (run_dir.stat(), directory.lstat()):

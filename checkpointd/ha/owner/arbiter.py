@@ -21,7 +21,7 @@ from checkpointd.ha.ownership import Ownership, PeerAddress
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OwnerReport:
-    """The engine's state at a tick."""
+    """What the engine periodically reports to its arbiter, which decides from it whether to fence the secondary."""
 
     blocked: bool  # a client waits, because the secondary is unreachable and may have a replica
     last_contact_ns: int  # when its last message arrived; 0: never
@@ -30,7 +30,7 @@ class OwnerReport:
 
 @dataclass(frozen=True, slots=True)
 class LaterTerm:
-    """The guest continues here in `term`, which is above any term that the secondary can have taken."""
+    """An arbiter's decision that the guest continues here in `term`, above any term that the secondary can have."""
 
     term: int
 
@@ -61,10 +61,10 @@ class OwnerArbiter(Protocol):
         """
 
     def has_ended(self, record: Ownership) -> bool:
-        """Return whether `record` makes the engine obsolete: it may neither change the record nor use its secondary."""
+        """Return whether `record` has ended this engine's authority to change the record and to use its secondary."""
 
     def set_fence_delay(self, fence_delay_ns: int | None) -> None:
-        """Set the time from the last contact to a fence; None: never fence. A changed delay starts again."""
+        """Set how long after its last message the secondary is fenced; None: never. A change restarts the wait."""
 
     def must_fence(self, report: OwnerReport, now: int) -> bool:
         """Return whether to power off the secondary's host now. Call this at each tick."""
@@ -72,16 +72,19 @@ class OwnerArbiter(Protocol):
     def on_fence_done(self, term: int, *, fenced: bool) -> LaterTerm | None:
         """Return the term in which the guest continues after the secondary's host was fenced; None: the fence failed.
 
-        `term`: the engine's.
+        `term`: the engine's current term. A cluster does not fence, so its arbiter always returns None.
         """
 
     def on_refused(self, term: int, code: str, peer_term: int) -> LaterTerm | FailedOver | None:
-        """Return what the secondary's REFUSED, with its `code` and `peer_term`, means for an engine in `term`."""
+        """Decide how an engine in `term` continues after the secondary has sent REFUSED with `code` and `peer_term`.
+
+        LaterTerm: the guest continues here. FailedOver: it runs on the secondary's host. None: its owner is unchanged.
+        """
 
     def on_handover_reply(self, *, started: bool) -> SwitchedOver | HandedBack | None:
         """Return the outcome of a switchover from the final reply to HANDOVER.
 
-        `started`: the secondary runs the guest.
+        `started`: the secondary runs the guest. Returns None in a cluster, where the agent decides the outcome.
         """
 
     def check_detach(self, name: str) -> None:

@@ -11,8 +11,8 @@ from checkpointd.util.errors import OwnershipError, UsageError
 
 
 class ClusterOwnerArbiter:
-    """Leaves all decisions to the agent, which reads the engine's status, stores the next record, and detaches the
-    engine. One primary serves one term.
+    """The arbiter of a primary in a cluster. It never fences or changes the term: the agent stores the next term, and
+    then detaches the engine. So one primary serves one term.
     """
 
     can_drop_standby = True

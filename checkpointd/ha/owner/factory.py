@@ -9,7 +9,8 @@ from checkpointd.util.domain_info import ArbiterKind
 
 
 def owner_arbiter(kind: ArbiterKind, term: int, fence_delay_ns: int | None = None) -> OwnerArbiter:
-    """Return the arbiter for a primary that has started with this `arbiter` and `term` in the guest's record.
-    `fence_delay_ns`: see PairOwnerArbiter.
+    """Return the arbiter for a primary, by the `kind` of arbiter and the `term` in the guest's record at its start.
+
+    `fence_delay_ns`: in a pair, how long after its last message the secondary is fenced; None: never.
     """
     return PairOwnerArbiter(fence_delay_ns) if kind is ArbiterKind.PAIR else ClusterOwnerArbiter(term)

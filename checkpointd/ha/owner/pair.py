@@ -23,8 +23,8 @@ class PairOwnerArbiter:
     can_drop_standby = False
 
     def __init__(self, fence_delay_ns: int | None = None) -> None:
-        """`fence_delay_ns`: from the last contact to the fence; None: never fence. Like Pacemaker's pcmk_delay_base, it
-        lets the secondary win if only the link fails.
+        """`fence_delay_ns`: how long after its last message the secondary is fenced; None: never. Like Pacemaker's
+        pcmk_delay_base, the delay lets the secondary fence first if only the link fails.
         """
         self._fence_delay_ns = fence_delay_ns
         self._fencing = False
@@ -56,11 +56,11 @@ class PairOwnerArbiter:
         return True
 
     def _tick(self, now: int, last_contact_ns: int) -> bool:
-        """Record a tick, and extend the fence delay if this process has stalled. Return whether a fence may start now.
+        """Return whether a fence may start at this timer tick, and extend the fence delay if this process has stalled.
 
-        It may not directly after a stall that follows a normal tick, because the secondary's messages may still be in
-        the socket. Only the first stall since the last contact restarts the entire delay, or an overloaded host would
-        never fence.
+        A stall is a gap of over STALL_NS between ticks. The result is False only after a stall that follows a normal
+        tick, because the secondary's messages may still be unread. Only the first stall since the last contact restarts
+        the entire delay, or an overloaded host would never fence.
         """
         previous, self._tick_ns = self._tick_ns, now
         if previous is None:

@@ -94,7 +94,10 @@ class FenceDone:
 
 @dataclass(frozen=True, slots=True)
 class RecordLoaded:
-    """The current record, which another process may have changed. Sent before each HELLO and at each command."""
+    """An event with the guest's ownership record, which another process may have changed.
+
+    The driver reads the record before it handles a HELLO or an operator's command.
+    """
 
     record: Ownership = field(repr=False)
 
@@ -153,14 +156,17 @@ class ReplicaDropped:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSuspect:
-    """After an internal error, the machine has entered `peer-lost` with a replica that may be corrupt."""
+    """An event: an internal error has left the secondary in `peer-lost`, with a replica that may be corrupt."""
 
     fence_begun: bool = False  # by the machine that this one replaces, with an unknown result
 
 
 @dataclass(frozen=True, slots=True)
 class SwitchoverFailed:
-    """The guest could not be started here after a handover. The primary has repeated HANDOVER, so it can resume it."""
+    """An event: the guest could not be started here after a handover, and the primary has repeated HANDOVER.
+
+    So the primary is alive, and can resume the guest.
+    """
 
     term: int
     epoch: int
@@ -207,7 +213,7 @@ class Resume:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Never acknowledge again in this term. Commit, sync the disks, and store the claim."""
+    """Make the secondary stop acknowledging for good in this term, commit, sync its disks, and store its claim."""
 
     reason: Problem
     proof: str = ""  # that the old guest has stopped; "": the claim may still lose
@@ -218,7 +224,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class ExpireOverride:
-    """Cancel an operator's `failover --force`, which was not stored in time. A claim in progress remains."""
+    """Cancel a `failover --force` whose result was not stored within its timeout. A claim in progress remains."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +246,7 @@ class ProbePeer:
 
 @dataclass(frozen=True, slots=True)
 class FencePeer:
-    """Store the failover record, and then stop the old guest. Result: FenceDone."""
+    """Store the failover record, and then fence the guest on the primary's host. The driver replies with FenceDone."""
 
     attempt: int
 
@@ -282,7 +288,7 @@ Command = (
 class StandbyArbiter(Protocol):
     """Decides when one guest's secondary fences, claims and promotes.
 
-    The static methods need only the record, so they also serve a guest without a state machine.
+    The static methods need only the guest's ownership record, so they can be called while it has no state machine.
     """
 
     needs_fence: bool  # the driver creates a fence for each session, and tests it periodically
@@ -292,19 +298,18 @@ class StandbyArbiter(Protocol):
     def __init__(self, policy: FailoverPolicy) -> None: ...
 
     def handle(self, event: ArbiterEvent, standby: Standby) -> list[Command]:
-        """Process an event, and return the commands that the state machine must execute."""
+        """Return the commands with which the secondary must react to `event`, such as to probe, fence or claim."""
 
     def advance(self, standby: Standby) -> list[Command]:
-        """Return the commands for the next step of a failover, if one is due.
-
-        Called after each event of the machine.
-        """
+        """Return the commands for a failover's next step, if one is due. Call this after each event."""
 
     def accepts_override(self, standby: Standby) -> bool:
         """Return whether `failover --force` would promote the replica."""
 
     def awaits_primary(self, standby: Standby) -> bool:
-        """Return whether an exit in `engine-lost` or `peer-lost` must wait for INVALIDATE or for the failover."""
+        """Return whether a secondary that has lost its primary must delay its own exit, until that primary invalidates
+        the replica or the failover has ended.
+        """
 
     def mutes(self, record: Ownership) -> bool:
         """Return whether the secondary must send no message at all to any primary of the guest."""
@@ -317,20 +322,21 @@ class StandbyArbiter(Protocol):
 
     @staticmethod
     def refusal(record: Ownership, sender: Sender) -> Problem | None:
-        """Return why this engine can never have a session. The code is that of the REFUSED message."""
+        """Return why the engine `sender` can never have a session, as the reason for REFUSED; None: it may have one."""
 
     @staticmethod
     def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
-        """Return whether to answer this engine's HELLO. `guest_here`: this host has another domain of the guest."""
+        """Return whether to answer a HELLO from `sender`. `guest_here`: this host has another domain of the guest."""
 
     @staticmethod
     def admits_learner(record: Ownership, key: str, term: int) -> bool:
-        """Return whether the host with this public key may send this one the guest's disks, as to its learner."""
+        """Return whether this host may receive the guest's disks as a learner, from the host with `key` in `term`."""
 
     @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply | None:
-        """Return the reply to a HANDOVER of `term`, if any, when there is no replica of its epoch. `guest_here`: this
-        host runs the guest, other than in a prepared domain; None: not known.
+        """Return the reply to a HANDOVER of `term` for whose epoch this host has no replica; None: send no reply.
+
+        `guest_here`: the guest runs on this host, which excludes a replica's paused domain; None: that is not known.
         """
 
     @staticmethod
@@ -339,13 +345,16 @@ class StandbyArbiter(Protocol):
 
 
 class OverrideTimer:
-    """Expires `failover --force`. The owner may be serving again by the time that this host's storage is repaired."""
+    """Times a pending `failover --force`, which expires unless its result is stored within OVERRIDE_TIMEOUT_NS.
+
+    Otherwise it could take effect after a repair of this host's storage, when the owner runs the guest again.
+    """
 
     def __init__(self) -> None:
         self._expires_ns: int | None = None
 
     def has_expired(self, now_ns: int) -> bool:
-        """Call this at each tick while an override applies. The first call after reset() starts the timer."""
+        """Return whether OVERRIDE_TIMEOUT_NS have passed since the first call, or the first one after reset()."""
         self._expires_ns = self._expires_ns or now_ns + OVERRIDE_TIMEOUT_NS
         return now_ns >= self._expires_ns
 

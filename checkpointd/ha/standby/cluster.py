@@ -20,10 +20,11 @@ from checkpointd.util.problem import Problem
 
 
 class ClusterStandbyArbiter:
-    """Decides for a cluster's secondary: it admits sessions by the stored record, and claims when the agent orders it.
+    """The arbiter of a secondary in a cluster. It admits sessions by the stored record, and claims on the agent's
+    order.
 
-    From the start of a claim until a later term as the standby, the secondary sends no reply. The old guest may be
-    running, and an ack or any form of "no replica" could unblock output that the promotion rolls back.
+    Once a claim has begun, the secondary sends no reply until it is the standby of a later term. The owner's guest may
+    still run, and an ack or any form of "no replica" could release output that the promotion rolls back.
     """
 
     needs_fence = False
@@ -114,10 +115,11 @@ class ClusterStandbyArbiter:
 
     @staticmethod
     def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
-        """Return whether to answer a HELLO: only if it is from the owner in the adopted term, and this is its standby.
+        """Return whether to answer a HELLO: only the owner's, in the adopted term, and only if this host is the
+        standby.
 
-        An early HELLO is repeated until this host has adopted its term and destroyed its stale domain. The sender's
-        agent stops an obsolete engine.
+        It is also ignored during a claim, and while this host has another domain of the guest (`guest_here`). An engine
+        repeats an ignored HELLO, until its agent stops it.
         """
         if sender.arbiter is not ArbiterKind.CLUSTER or guest_here or record.has_claim or not record.is_standby:
             return False

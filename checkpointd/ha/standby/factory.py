@@ -15,5 +15,8 @@ def arbiter_of(record: Ownership) -> type[StandbyArbiter]:
 
 
 def may_become_up_to_date(record: Ownership) -> bool:
-    """Return whether this host is a cluster's standby, whose stored `up_to_date` flag can be set at any time."""
+    """Return whether this host is a cluster's standby, and so may record at any time that its disks are up to date.
+
+    That means that they have every confirmed write, and that the guest may boot from them.
+    """
     return record.is_standby and arbiter_of(record).boots_from_disks

@@ -13,7 +13,7 @@ MAX_UNREACHABLE_NS = 600_000_000_000
 
 
 class OldGuestStatus(Enum):
-    """Whether the old guest runs while its engine is lost."""
+    """Whether the guest still runs on the primary's host while its engine is lost."""
 
     UNKNOWN = auto()
     RUNNING = auto()  # as reported by the supervisor, or assumed because the host is up
@@ -31,8 +31,9 @@ class OldGuest:
         self._outdated_ns: int | None = None  # when the replica's engine was lost or replaced; None: it was not
 
     def ahead_ns(self, standby: Standby) -> int:
-        """Return the minimum time that the guest has run, or may have run, after the replica's epoch. 0 if that is
-        short enough for an automatic failover.
+        """Return for how long the primary's guest is known or assumed to have run after the replica's epoch.
+
+        0: no longer than --engine-restart-timeout, which still allows an automatic failover.
         """
         known_ns = 0 if self._outdated_ns is None else self._ran_until_ns - self._outdated_ns
         # A constant, so that all retries raise the same alarm.
@@ -51,7 +52,7 @@ class OldGuest:
             self._ran_until_ns = now_ns
 
     def on_engine_reported_lost(self, now_ns: int, standby: Standby, *, running: bool) -> None:
-        """Record the supervisor's report. `running`: the guest runs with its output blocked."""
+        """Record the supervisor's report that the engine is lost. `running`: the guest runs with its output blocked."""
         if not _is_engine_lost(standby):
             self.on_engine_detached(now_ns)
         if running:
@@ -78,9 +79,8 @@ class OldGuest:
             self._outdate(standby.last_contact_ns)
 
     def on_engine_alive(self, *, sent_replica: bool) -> None:
-        """Record a message from an engine.
-
-        If that engine has sent the replica, the replica is current again, unless the guest has run far ahead of it.
+        """Record that an engine has sent a message. If the replica is from that engine (`sent_replica`), it counts as
+        current again, unless the guest has run on for longer than --engine-restart-timeout.
         """
         self.status = OldGuestStatus.UNKNOWN
         outdated_ns = self._outdated_ns
@@ -88,7 +88,7 @@ class OldGuest:
             self._outdated_ns = None
 
     def on_commit(self, standby: Standby) -> None:
-        """Record the commit of an epoch of the session. The replica is then current, unless the engine is lost."""
+        """Record an epoch's commit, so the replica is no longer behind the guest, unless its engine is lost."""
         # In the states after `engine-lost`, the loss shows only in that no message has arrived since.
         lost = _is_engine_lost(standby) or self._lost_ns > standby.last_contact_ns
         self._outdated_ns = self._lost_ns if lost else None

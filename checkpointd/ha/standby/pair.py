@@ -176,8 +176,8 @@ class PairStandbyArbiter:
     def _spare_host(self, tick: a.Tick, standby: Standby, *, was_withheld: bool) -> list[Command]:
         """Wait for a new engine instead of fencing the primary's host, on which other guests are still reachable.
 
-        If the supervisor is unreachable too and has not reported a stall, assume that the guest is running. The effect
-        of an earlier failed fence is unknown.
+        The guest is assumed to be running if its supervisor is unreachable too, and has not reported a stall.
+        `was_withheld`: the fence was already overdue at the last tick, so its alarm is not repeated.
         """
         assert tick.neighbours_ns is not None, "a neighbour is reachable"
         commands: list[Command] = []
@@ -240,7 +240,10 @@ class PairStandbyArbiter:
     # ------------------------------------------------------------ the proof
 
     def _fence(self, standby: Standby) -> list[Command]:
-        """Fence the primary. For a stale or defective replica, stop nothing and wait for an operator's override."""
+        """Return the commands that fence the primary, or that claim the guest at once after `failover --force`.
+
+        A stale or defective replica causes no fence, and waits for that override.
+        """
         ahead_ns = self.old_guest.ahead_ns(standby)
         if standby.overridden:
             proof = "an operator confirmed that the guest no longer runs on the primary's host"
@@ -294,13 +297,14 @@ class PairStandbyArbiter:
     def awaits_primary(self, standby: Standby) -> bool:
         """Return whether the secondary must delay its exit, because the replica may still be needed for a failover.
 
-        A stale replica is never promoted automatically. But until the probe has ended, it may be the only copy.
+        For a replica that is too stale for an automatic failover, that is only until the probe of the primary has
+        ended.
         """
         undecided = standby.state is SecondaryState.PEER_LOST and self.step is not FenceStep.BLOCKED
         return undecided or not self.old_guest.ahead_ns(standby)
 
     def mutes(self, record: Ownership) -> bool:
-        """Return False: in a pair every claim wins, and only a refusal or HANDOVER_REPLY informs the old primary."""
+        """Return False: a pair's secondary must keep replying, as nothing else informs the primary of a failover."""
         return False
 
     def may_have_stopped_guest(self) -> bool:
@@ -311,11 +315,11 @@ class PairStandbyArbiter:
 
     @staticmethod
     def refusal(record: Ownership, sender: Sender) -> None:
-        """Refuse no engine permanently. A cluster's engine retries until the agent has added the guest on this host."""
+        """Return None: no engine is refused for good. A cluster's engine retries until this host has its record."""
 
     @staticmethod
     def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
-        """Return whether to answer a HELLO: yes for any pair's engine, unless a relinquish is in progress.
+        """Return whether to answer a HELLO: yes if it is from a pair's engine, unless a relinquish is in progress.
 
         The term is not checked, because a pair's secondary adopts terms from HELLO.
         """

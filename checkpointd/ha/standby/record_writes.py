@@ -14,9 +14,9 @@ from checkpointd.ha.term import TermRecord
 
 @dataclass(frozen=True, slots=True)
 class AdoptTerm:
-    """Store the later term from a primary's HELLO.
+    """Raise the term in the ownership record to that of a primary's HELLO.
 
-    The recorded owner changes only once the volumes may be overwritten.
+    The recorded owner stays until the secondary has verified that it may overwrite the volumes.
     """
 
     term: int
@@ -43,7 +43,7 @@ class SetUpToDate:
 
 @dataclass(frozen=True, slots=True)
 class StoreClaim:
-    """Sync the disks, and then store the claim of the standby of `term`. See FailoverRecord for other fields."""
+    """Sync the replica's disks, and then store this host's claim to the guest, as the standby of `term`."""
 
     term: int
     epoch: int
@@ -56,9 +56,9 @@ class StoreClaim:
     last_yield: LastYield | None = None  # see Ownership
 
     def apply(self, record: Ownership, boot_id: str) -> Ownership:
-        """Return the record with the claim, or unchanged if the term has ended.
+        """Return `record` with this host's claim added, or unchanged if it is already in a later term.
 
-        Raises OwnershipError if this host is not the standby of that term.
+        Raises OwnershipError if this host is not the standby of the claim's term.
         """
         if record.term > self.term:
             return record
@@ -76,9 +76,9 @@ class AdoptRecord:
     successor: TermRecord
 
     def apply(self, record: Ownership, _boot_id: str) -> Ownership:
-        """Return the record with `successor` adopted, or unchanged if nothing is pending in `term`.
+        """Return `record` with `successor` adopted if it has a claim or a cancelled promotion in `term`.
 
-        A record that was restored or copied also stays unchanged, because it has lost its failover.
+        Any other record is returned unchanged, and so is one that was restored or copied.
         """
         unresolved = record.term == self.term and (record.has_claim or record.is_promotion_cancelled)
         return record.adopted(self.successor) if unresolved and record.copy is not Copy.UNKNOWN else record
@@ -86,9 +86,9 @@ class AdoptRecord:
 
 @dataclass(frozen=True, slots=True)
 class CancelPromotion:
-    """Store that the guest that was handed over at `epoch` of `term` never starts here, unless it may have run.
+    """Cancel the start of a guest that was handed over at `epoch` of `term`, unless it may already have run here.
 
-    If this applies_to() the record, the driver first destroys the unfinished domain, which would count as the guest.
+    Before it stores the cancellation, the driver destroys the unfinished domain, which would count as the guest.
     """
 
     term: int
