@@ -66,10 +66,10 @@ def create(path: Path, size: int, *, thin: bool = False) -> None:
 
 
 def require_space(data: Mapping[Path, int]) -> None:
-    """Check that the storage of sparse volumes has space for their data. `data`: the bytes to store, by volume.
+    """Raise VolumeError unless each file system or thin pool has space for the data of its new sparse volumes.
 
-    Raises VolumeError otherwise. Nothing is reserved. Only empty volumes count: one with data may be complete, and have
-    holes where its source has zeros.
+    `data`: the bytes to store, by volume. Nothing is reserved. A volume that is not empty is skipped, because it may
+    already have all of its data.
     """
     needed: Counter[str] = Counter()
     for path, nbytes in data.items():
@@ -138,8 +138,9 @@ def logical_volume(path: Path) -> tuple[str, str] | None:
 
 
 def _thin_pool(group: str) -> str | None:
-    """Return the largest thin pool of a volume group that zeroes new blocks; None: there is none. In any other, the
-    parts of a block that the guest has not written would differ between the hosts.
+    """Return the name of a volume group's largest thin pool that zeroes new blocks; None: there is none.
+
+    Without zeroing, the parts of a block that the guest has not written would differ between the hosts.
     """
     selection = ("--select", "segtype=thin-pool && zero=1", "--sort", "-lv_size")
     return next(iter(_lvm("lvs", "--noheadings", "--options", "lv_name", *selection, group).split()), None)

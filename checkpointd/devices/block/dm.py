@@ -48,7 +48,7 @@ Device = tuple[int, int]  # major and minor number
 
 
 class Table(NamedTuple):
-    """A table with one row."""
+    """A device-mapper table with one row, which maps all sectors of a device to one target."""
 
     sectors: int
     kind: str  # the name of the kernel's target: linear, mirror
@@ -319,7 +319,7 @@ class DeviceEvents:
     """A descriptor that becomes readable on an event of any device, such as a mirror error."""
 
     def __init__(self) -> None:
-        """Raises OSError."""
+        """Open the device-mapper control device. Raises OSError."""
         self._fd = os.open(CONTROL, os.O_RDWR | os.O_CLOEXEC)
 
     def fileno(self) -> int:

@@ -53,7 +53,7 @@ def hung(name: str) -> Evidence:
 
 
 def evidence(stall: Stall | None) -> Evidence:
-    """Return what a stall shows about the storage. It is unknown after SLOW, and has failed after LIMIT."""
+    """Return the storage's fitness for a stall: unknown after SLOW seconds, failed after LIMIT, otherwise ok."""
     if stall and stall.hung:
         return hung(stall.name)
     if stall and stall.seconds >= SLOW:
@@ -93,13 +93,13 @@ class PendingCalls:
         return Stall(name, self._clock() - since)
 
     def stall(self) -> Stall | None:
-        """Return the oldest pending call if it has exceeded LIMIT. Never blocks."""
+        """Return the oldest storage call in progress if it has taken LIMIT seconds, or else None. Never blocks."""
         oldest = self.oldest()
         return oldest if oldest and oldest.hung else None
 
     @property
     def is_recent(self) -> bool:
-        """Whether a call has returned within LIMIT."""
+        """Whether any timed call to storage has returned within the last LIMIT seconds."""
         return self._clock() - self._returned < LIMIT
 
 

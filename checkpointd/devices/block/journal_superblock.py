@@ -51,7 +51,7 @@ class UndoState(StrEnum):
 
 
 class UndoEnd(NamedTuple):
-    """The valid part of an undo log."""
+    """The length and the digest of the valid part of an undo log."""
 
     length: int = 0  # bytes
     digest: bytes = b""  # chained over all records

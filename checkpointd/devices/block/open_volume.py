@@ -35,8 +35,9 @@ class OpenVolume(NamedTuple):
             return False
 
     def has_identity(self, recorded: str) -> bool:
-        """Return whether this volume had the identity `recorded` when it was opened. Of a deleted file, a loop device
-        reports only the inode number, which is not reused while the file is open.
+        """Return whether this volume had the identity `recorded` when it was opened.
+
+        For a deleted file behind a loop device, only the inode number is compared. It is not reused while it is open.
         """
         return recorded == self.identity or recorded.startswith(f"{self.identity} born ")
 
@@ -54,7 +55,7 @@ def of_descriptor(fd: int, path: Path) -> OpenVolume:
 
 @contextmanager
 def at_path(path: Path) -> Iterator[OpenVolume]:
-    """Provide the volume that `path` names now, without claiming it. Raises OSError."""
+    """Yield the OpenVolume that `path` names now. Other programs can still open it exclusively. Raises OSError."""
     with open_fd(path, os.O_PATH) as fd:
         yield of_descriptor(fd, path)
 

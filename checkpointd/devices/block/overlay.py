@@ -43,7 +43,7 @@ class DiskOverlay:
     """The overlay of all disks of one secondary VM. Thread-safe. Each connection has a thread."""
 
     def __init__(self, base: CommittedDisks, limit: int) -> None:
-        """`limit`: the bytes of one layer, including EXTENT_BYTES for each extent."""
+        """`limit`: the bytes of writes, plus EXTENT_BYTES for each extent, at which further writes block."""
         self.base = base
         self._limit = limit
         self._changed = threading.Condition()  # guards all of the following; never held during I/O
@@ -57,7 +57,7 @@ class DiskOverlay:
 
     @property
     def fill(self) -> float:
-        """The used fraction of the limit; at least 1 while a request is blocked. Never blocks."""
+        """The overlay's size as a fraction of its size limit; at least 1 while a request is blocked. Never blocks."""
         used = sum(map(_bytes_of, [*self._layers])) / self._limit
         return max(used, 1.0) if self._blocked else used
 
@@ -106,7 +106,9 @@ class DiskOverlay:
                 connection.close()
 
     def read(self, disk: str, offset: int, length: int) -> bytearray:
-        """Read whole sectors. If the volume fails, this blocks until unblock(), and raises OSError if it still does."""
+        """Read whole sectors, with the secondary VM's writes applied. If the volume fails, block and retry. After
+        unblock() or close(), raise OSError instead.
+        """
         while True:
             with self._changed:  # first, because a merge moves these writes to the base
                 written = [extent for layer in self._layers for extent in layer.within(disk, offset, offset + length)]
@@ -144,7 +146,7 @@ class DiskOverlay:
             self._unlogged.add(disk, extent)
 
     def _wait(self) -> None:
-        """Wait for the next unblock(), drop() or close(), unless requests are unblocked. The caller holds the lock."""
+        """Block a request until the next unblock(), drop() or close(), unless blocking is off. Needs the lock."""
         if not (self._unblocked or self._closed):
             self._blocked += 1
             self._changed.wait()
@@ -163,7 +165,10 @@ class DiskOverlay:
         return self.has_writes if (unlogged := self._unlogged) is None else unlogged.count > 0
 
     def take_unlogged(self) -> WriteSet:
-        """Return the VM's writes for the overlay log: those to the first layer since the last call or drop()."""
+        """Return the secondary VM's writes since the last call or drop(), for the overlay log.
+
+        This omits writes beyond the overlay's size limit, which the paused VM has not seen complete.
+        """
         with self._changed:
             writes, self._unlogged = self._unlogged, WriteSet()
             if writes is None:
@@ -172,23 +177,23 @@ class DiskOverlay:
             return writes
 
     def unblock(self) -> None:
-        """Complete all requests without blocking, until drop(). Call this after pausing the VM and before waiting for
-        its I/O. Only the size of the VM's request queues then bounds the overlay.
+        """Let all disk requests complete, even beyond the overlay's size limit, until drop(). Call this after pausing
+        the VM and before waiting for its I/O. Only the size of the VM's request queues then bounds the overlay.
         """
         with self._changed:
             self._unblocked = True
             self._changed.notify_all()
 
     def drop(self) -> None:
-        """Discard all writes, and enforce the limit again. No request may be in flight."""
+        """Discard all of the VM's writes, and end the effect of unblock(). No request may be in flight."""
         with self._changed:
             self._layers, self._unlogged, self._unblocked = [WriteSet()], None, False
             self._changed.notify_all()
 
     def seal(self) -> list[WriteSet]:
-        """Freeze the layers that have writes, and return them for a merge, oldest first.
+        """Return the overlay's writes for a merge into the disks, as sets (layers) that no longer change, oldest first.
 
-        Later writes go to a new layer.
+        They stay readable until remove(). Later writes go to a new layer.
         """
         with self._changed:
             sealed = [layer for layer in self._layers if layer.count]

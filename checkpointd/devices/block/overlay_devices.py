@@ -28,7 +28,10 @@ def guests() -> set[str]:
 
 
 class OverlayDevices:
-    """The overlay devices of one guest. The methods raise OSError, and are idempotent unless they attach."""
+    """The NBD and device-mapper devices through which one secondary VM uses its disk overlay.
+
+    The methods raise OSError. All except attach() and attach_all() are idempotent.
+    """
 
     def __init__(self, uuid: str) -> None:
         self._uuid = uuid
@@ -36,17 +39,15 @@ class OverlayDevices:
         self._nbd = KernelNbd()
 
     def attach(self, disk: str, server: socket.socket, size: int, sector: int) -> None:
-        """Create the devices of a disk of `size` bytes. `server` exports it between two MARGINs. `sector`: the logical
-        sector size of its volume, in bytes. Also raises HypervisorError if the kernel has no NBD driver.
+        """Create the NBD and device-mapper devices of a disk with `size` bytes, in logical sectors of `sector` bytes.
+
+        `server` exports it with MARGIN bytes before and after. Raises OSError, and HypervisorError without a driver.
         """
         index = self._nbd.connect_disk(server, size + 2 * MARGIN, sector, self._prefix + disk)
         dm.create(dm.device_name(self._uuid, disk), dm.linear(size, self._nbd.number(index), MARGIN))
 
     def attach_all(self, overlay: DiskOverlay, disks: Iterable[str]) -> None:
-        """Create the devices of these disks, and connect each to `overlay`.
-
-        Also raises StateError if that is closed.
-        """
+        """Create the block devices of these disks, connected to `overlay`. Raises StateError if that is closed."""
         for disk in disks:
             with overlay.connect(disk, margin=MARGIN) as server:
                 self.attach(disk, server, *overlay.geometry(disk))

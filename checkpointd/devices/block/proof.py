@@ -25,8 +25,8 @@ class LossProof:
     def require(self, path: Path, source: Path | None = None) -> None:
         """Raise VolumeError unless this proof covers the volume at `path`.
 
-        It covers the volumes that it was created for, and a blank volume at a path that had none. `source`:
-        OpenVolume.source, if the volume is open.
+        It covers the volumes that it was created for, and a blank volume at a path that had none. `source`: if the
+        volume is open, a path that leads to the open file, which is then checked instead of `path`.
         """
         try:
             if volume.identity(source or path) in self._identities.values():

@@ -34,14 +34,14 @@ class RegionSet(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The first region after the bitmap."""
+        """The number of the first region after the range that this set's bitmap spans."""
         return self.first + len(self.bitmap)
 
     def has(self, disk: int, region: int) -> bool:
         return disk == self.disk and self.first <= region < self.end and self.bitmap[region - self.first] == 1
 
     def pack(self) -> bytes:
-        """Return the payload of a RESYNC or HOLES frame."""
+        """Encode this set as the payload of a RESYNC or HOLES frame."""
         return _HEAD.pack(self.disk, self.first) + pack_bits(self.bitmap)
 
     @classmethod

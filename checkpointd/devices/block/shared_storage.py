@@ -30,8 +30,8 @@ def network_name(path: Path, root: Path = Path("/")) -> str:
 
 
 def physical_devices(path: Path, root: Path = Path("/")) -> frozenset[str]:
-    """Return names for the disks below a block device or a file, by which volumes that compete for one are recognized.
-    Raises OSError if there is no such volume. `root` contains sys.
+    """Return the names of the physical disks below a block device or a file. Volumes that share a name compete for that
+    disk. Raises OSError if there is no such volume. `root` contains sys.
     """
     found = path.stat()
     device = found.st_rdev if stat.S_ISBLK(found.st_mode) else found.st_dev
@@ -46,7 +46,7 @@ def _disks_below(number: str, root: Path) -> list[str]:
 
 
 def _of_device(number: str, root: Path) -> str:
-    """Name a block device by the devices below it: a logical volume on an iSCSI disk is networked too."""
+    """Return a name for the networked storage at or below the block device `number` (MAJOR:MINOR); "": it is local."""
     device = (root / "sys/dev/block" / number).resolve()
     slaves = device / "slaves"
     if slaves.is_dir() and (below := sorted(os.listdir(slaves))):
@@ -68,7 +68,7 @@ def _of_device(number: str, root: Path) -> str:
 
 
 def _of_file(path: Path, number: str, root: Path) -> str:
-    """Name a file by its file system, if that is networked."""
+    """Return a name for a file on the networked file system with the device `number` (MAJOR:MINOR); "": it is local."""
     for line in (root / "proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines():
         fields, _, rest = line.partition(" - ")
         _, _, device, inner, mounted, *_ = fields.split()

@@ -34,9 +34,9 @@ class _ThinVolume(NamedTuple):
 
 
 def data_regions(volume: Path, first: int = 0, count: int | None = None) -> bytes:
-    """Return one byte for each of `count` regions of a volume, from `first` on; None: to its end, which may be beyond
-    that of its disk. 0: the region is known to read as zeros; 1: it may have data, or is outside the volume. Takes one
-    system call per region with data, and blocks while the storage does. Raises OSError if the volume is gone.
+    """Return one byte for each region of a volume: 0 if it is known to read as zeros, and 1 if it may have data or is
+    outside the volume. The result has `count` regions from `first` on; None: up to the volume's end. Takes one system
+    call per region with data, and blocks while the storage does. Raises OSError if the volume is gone.
 
     The result reflects only the writes that have completed before the call, so start tracking writes first.
 

@@ -150,7 +150,7 @@ def _claim(path: Path, status: os.stat_result) -> str | None:
 
 
 def loop_of(file: Path, loops: Path = ROOT / "sys/block") -> str | None:
-    """Return the loop device over a volume, such as loop3; None: there is none. `loops` has a folder for each."""
+    """Return the name of the loop device over a file, such as loop3; None: there is none. `loops`: /sys/block."""
     for loop in loops.glob("loop*/loop/backing_file"):
         with suppress(OSError):  # the device was detached, or its file deleted
             if file.samefile(loop.read_text(encoding="utf-8").rstrip("\n")):

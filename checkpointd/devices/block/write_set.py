@@ -57,7 +57,7 @@ class WriteSet:
 
     @classmethod
     def merged(cls, sets: Sequence[WriteSet]) -> WriteSet:
-        """Return the result of all `sets`, oldest first. It shares their data."""
+        """Return a new set that combines `sets`, given oldest first, so the last write wins. It shares their data."""
         result, half = cls(), len(sets) // 2
         # In halves, because each update copies the table of extents.
         for each in sets if len(sets) <= 2 else (cls.merged(sets[:half]), cls.merged(sets[half:])):
@@ -78,7 +78,10 @@ class WriteSet:
         self._recount()
 
     def add_records(self, disk: str, number: int, records: bytes | bytearray | memoryview) -> tuple[int, int] | None:
-        """Add the writes in a WRITES payload that name disk `number`. See ExtentList.add_records()."""
+        """Add to `disk` the writes in `records`, the payload of a WRITES frame, that have the disk number `number`.
+
+        Returns their lowest and highest epoch; None: there are none. Raises ValueError if a record is malformed.
+        """
         epochs = self._to_change(disk).add_records(number, records)
         self._recount()
         return epochs
@@ -150,7 +153,7 @@ class WriteSet:
         return ranges, nbytes
 
     def last_extents(self) -> dict[str, Extent]:
-        """Return the last extent of each disk that has writes."""
+        """Return the extent with the highest offset, for each disk that has writes."""
         return {disk: next(self.backwards(disk)) for disk, extents in self._disks.items() if len(extents)}
 
     def is_aligned(self, disk: str, sector: int) -> bool:
@@ -183,10 +186,7 @@ class WriteSet:
 
 
 def apply_extents(content: bytearray, offset: int, extents: Iterable[Extent]) -> bytearray:
-    """Write `extents` in order into `content`, which is a disk's data from `offset` on and covers them all.
-
-    Return it.
-    """
+    """Write `extents` in order into `content`, a disk's data from `offset` on that covers them all, and return it."""
     for start, end, data in extents:
         content[start - offset : end - offset] = bytes(end - start) if data is None else data
     return content

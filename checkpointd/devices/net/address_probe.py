@@ -51,7 +51,7 @@ class AddressProbe(Closing):
         self._socket.setblocking(False)
 
     def send(self) -> None:
-        """Send one request. Raises OSError, unless the network is the cause."""
+        """Send one ARP or ICMP echo request. Raises OSError, but not if the address is merely unreachable."""
         try:  # bind each time, because the bridge may have been recreated
             if self._socket.family == socket.AF_PACKET:
                 self._socket.bind((self._bridge, _ETH_P_ARP))

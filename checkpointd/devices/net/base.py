@@ -56,7 +56,7 @@ class OutputBuffer(Protocol):
 
     @property
     def depth(self) -> int:
-        """How many closed epochs the buffer can hold and release separately; sys.maxsize: any number."""
+        """How many ended epochs' packets the buffer can hold and release separately; sys.maxsize: any number."""
         ...
 
     def plug(self) -> None:
@@ -70,9 +70,7 @@ class OutputBuffer(Protocol):
         ...
 
     def release_frames(self, output_epoch: int, count: int) -> None:
-        """Transmit the first `count` packets of `output_epoch`, because an output ack covers them.
-
-        The epoch may be open.
+        """Transmit the first `count` packets of `output_epoch`, which may be in progress, after an output ack for them.
 
         They leave only after the packets of earlier epochs, which this call does not release. It does nothing if it
         names a packet beyond the newest one. Both arguments are below 2**64.
@@ -103,7 +101,7 @@ class OutputBuffer(Protocol):
         ...
 
     def quiet_ns(self) -> int | None:
-        """Return the time since the newest packet of the open epoch. None: that epoch has none. Never blocks."""
+        """Return the time since the guest's last packet; None: it has sent none in the current epoch. Never blocks."""
         ...
 
     def stats(self) -> OutputStats: ...
@@ -120,7 +118,7 @@ def _never() -> int:
 
 
 class NullOutput:
-    """An OutputBuffer that leaves the guest's output unchanged, for `save`."""
+    """An OutputBuffer that never buffers, and so lets all output pass. `checkpointd save` uses it."""
 
     def __init__(self) -> None:
         self._feed: socket.socket | None = None

@@ -49,8 +49,8 @@ UNKNOWN_INTERFACE: Final = 0xFFFF  # in feed records; the secondary VM has no su
 class NetworkOutput:
     """Buffers the output of one guest's interfaces. The caller holds the domain's lock.
 
-    If a dead primary has left the output blocked and a secondary may have a replica, the buffer starts plugged.
-    Otherwise it starts unplugged.
+    It buffers from the start (it is *plugged*) if a dead primary has left the output blocked and a secondary may have a
+    replica. Otherwise output passes until plug().
 
     One thread calls the methods. Another may call sync_interfaces() concurrently.
     """
@@ -146,7 +146,7 @@ class NetworkOutput:
                 self._netbuf.set_capture(str(index), None)
 
     def _capture(self, index: int) -> None:
-        """Forward the input of an interface, unless it has disappeared. Raises OSError."""
+        """Copy the guest's input on interface `index`, if it still exists, to the packet feed. Raises OSError."""
         while (name := tc.name_of(index)) is not None:
             try:
                 self._require_open().set_capture(str(index), open_capture(name))
@@ -281,10 +281,7 @@ class NetworkOutput:
                 )
 
     def _untap(self, index: int) -> None:
-        """Close the tap of an interface.
-
-        Its index may stay in `_clsact` and the state file, because it is never reused.
-        """
+        """Close the tap of an interface. Its index may stay in the state file, because the kernel never reuses one."""
         with self._lock:
             self._taps.pop(index)
             self._require_open().remove(str(index))
@@ -303,8 +300,8 @@ class NetworkOutput:
     # ---- teardown ----
 
     def close(self) -> None:
-        """If unplugged, transmit the remaining frames, then remove filters, taps and state file. Otherwise the output
-        stays blocked, the state file stays, and buffered frames are lost. Idempotent.
+        """Close the buffer. After unplug(), transmit the remaining frames, and remove the filters, taps and state file.
+        Otherwise the output stays blocked, the state file stays, and buffered frames are lost. Idempotent.
 
         Raises HypervisorError if a filter cannot be removed; unplug_orphaned() can remove it later.
         """

@@ -57,9 +57,10 @@ class IsolatedNetwork(Closing):
         self._inside(lambda: _batch([*commands, f"link set dev {BRIDGE} promisc on up"]))
 
     def add_client(self, address: str) -> None:
-        """Let processes in the namespace reach every address behind the interfaces. Call this once, after take().
-        `address`: their own, with an optional prefix length; "": all global addresses of this host. Also raises
-        UsageError.
+        """Configure the namespace so that a drill's probe can reach every address of the guest's copy.
+
+        Call this once, after take(). `address`: the probe's own, with an optional prefix length; "": all global
+        addresses of this host. Raises UsageError if it is invalid.
         """
         addresses = [_parse(address)] if address else _host_addresses()
         commands = [f"address replace {each} dev {BRIDGE}{' nodad' * (each.version == 6)}" for each in addresses]

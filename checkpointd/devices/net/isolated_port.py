@@ -29,7 +29,10 @@ _RETRY: Final = (errno.EAGAIN, errno.ENOBUFS, errno.ENETDOWN)  # the vif may tak
 
 
 class IsolatedPort:
-    """One isolated vif. Frames have the tap's header (tc.HEADER). Thread-safe. After close() the methods do nothing."""
+    """A vif of the secondary VM that is cut off from the network, and exchanges frames only with this object.
+
+    Each frame begins with a virtio header (tc.HEADER). Thread-safe. After close(), the methods do nothing.
+    """
 
     def __init__(self, name: str) -> None:
         """Isolate the interface `name`, whose guest must not have run yet. Raises HypervisorError; the guest must not
@@ -85,7 +88,7 @@ class IsolatedPort:
             return self._has_carrier
 
     def discard(self) -> None:
-        """Drop the queued frames of a paused VM. Call this at each rollback, because the vif then loses its carrier."""
+        """Drop the frames that the paused VM has sent, and recheck the vif's carrier later. Call at each rollback."""
         while self.receive() is not None:
             pass
         with self._lock:

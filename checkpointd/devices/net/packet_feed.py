@@ -47,7 +47,7 @@ def feed_socket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 def decode_records(payload: bytes) -> Iterator[FeedRecord]:
-    """Yield the records of a concatenation. Raises ValueError at a truncated record or an unknown kind."""
+    """Yield the packet feed's records that are joined in `payload`. Raises ValueError if one is cut off or unknown."""
     offset = 0
     while offset < len(payload):
         start = offset + _HEADER.size

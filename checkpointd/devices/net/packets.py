@@ -287,7 +287,7 @@ def _parse_link_layer(vlan: bytes, path: bytes, ethertype: bytes, body: bytes) -
 
 
 def _address_request(flow: Hashable, sender: Station, target: Station) -> Datagram:
-    """Classify an ARP request or a neighbour solicitation."""
+    """Return the Datagram for an ARP request or a neighbour solicitation: an announcement, or maintenance traffic."""
     if target.address == sender.address:
         return Datagram(flow, (b"",), Purpose.ANNOUNCEMENT, binding=sender)
     if not any(sender.address):  # duplicate address detection, where a reply signals a conflict

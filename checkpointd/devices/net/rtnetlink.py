@@ -75,7 +75,7 @@ class Netlink(NetlinkSocket):
         return int(struct.unpack("=I", attributes.get(_IFLA_MASTER, bytes(4)))[0])
 
     def macs(self, *, permanent: bool) -> set[str]:
-        """Return the MAC addresses of all interfaces: those of their hardware, or else the configured ones."""
+        """Return the MAC addresses of all interfaces: their hardware's if `permanent`, else the configured ones."""
         links = self.query(_RTM_GETLINK, NLM_F_DUMP, bytes(_LINK.size), _LINK.size)
         addresses = (attributes.get(_IFLA_PERM_ADDRESS if permanent else _IFLA_ADDRESS, b"") for _, attributes in links)
         return {address.hex(":") for address in addresses if len(address) == _ETH_ALEN}
@@ -150,7 +150,7 @@ class Netlink(NetlinkSocket):
         self.execute(_RTM_DELQDISC, 0, _clsact(index))
 
     def filters(self, index: int, parent: int) -> list[tuple[int, str, str]]:
-        """Return pref, kind and name of each filter at INGRESS or EGRESS, in order. Only "bpf" filters have a name."""
+        """Return priority, kind and name of each tc filter at `parent` (INGRESS or EGRESS), sorted by priority."""
         found = []
         for head, attributes in self.query(_RTM_GETTFILTER, NLM_F_DUMP, _TC.pack(0, index, 0, parent, 0), _TC.size):
             if _TCA_OPTIONS in attributes:  # else it is the head of a list of filters

@@ -131,7 +131,7 @@ def set_redirect(index: int, tap: int | None) -> None:
 
 
 def set_passthrough(index: int) -> None:
-    """Pass all frames of the guest, including those that still return from the tap."""
+    """Replace an interface's redirect filter by one that passes all frames, including those written to its tap."""
     _put(index, bpf_redirect.pass_program(), _PASS)
 
 
@@ -149,7 +149,7 @@ def _put(index: int, program: int, where: str) -> None:
 
 
 def clear(index: int, *, clsact: bool) -> None:
-    """Remove checkpointd's filter, if any. `clsact`: also remove that qdisc, unless it has other filters."""
+    """Remove checkpointd's filter from an interface. `clsact`: also remove its clsact qdisc, if that is then empty."""
     with Netlink() as netlink:
         if any(Filter(*each).ours for each in netlink.filters(index, INGRESS)):
             netlink.remove_program(index, INGRESS, FIRST)
@@ -179,7 +179,9 @@ def is_isolated(index: int, tap: int) -> bool:
 
 
 def end_isolation(index: int) -> None:
-    """Remove the filters of isolate(), if any. Unless there are others, this removes the qdisc with both at once."""
+    """Remove the filters that isolate() has set, if any. If the interface has no others, remove their qdisc instead, so
+    that both directions open at once.
+    """
     with Netlink() as netlink:
         found = [(side, name) for side in (EGRESS, INGRESS) for _, _, name in netlink.filters(index, side)]
         ours = [side for side, name in found if name.startswith(_ISOLATED)]
@@ -221,7 +223,7 @@ def redirects_to(index: int, tap: int) -> bool:
 
 
 def is_intact(tap: int) -> bool:
-    """Return whether a tap is unchanged since create_tap(): present, up, and with its two filters first."""
+    """Return whether a tap is as create_tap() has left it: present, up, and with nothing ahead of its own filters."""
     ours = [(FIRST, "bpf", NAME)]
     try:
         with Netlink() as netlink:

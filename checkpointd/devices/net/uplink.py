@@ -90,7 +90,7 @@ def _is_local(interfaces: Mapping[int, Interface], lower: Interface) -> bool:
 
 
 def bridge_name(interfaces: Mapping[int, Interface], name: str) -> str:
-    """Return the bridge that vif-bridge uses for this name: ethN where there is no xenbrN."""
+    """Return the bridge that Xen's vif-bridge script uses for `name`: the same, or ethN for a missing xenbrN."""
     kinds, legacy = {each.name: each.kind for each in interfaces.values()}, name.replace("xenbr", "eth", 1)
     return legacy if name not in kinds and kinds.get(legacy) == "bridge" else name
 
@@ -111,9 +111,9 @@ class UplinkCheck:
         expected: AbstractSet[str] = frozenset(),
         probed: bool = False,
     ) -> None:
-        """`route`: the interface of the default route; 0: there is none. `replication`: an IP address on each
-        replication link, the preferred one first. `probed`: an address is probed too,
-        which decides if the uplink is ambiguous.
+        """`route`: the index of the default route's interface; 0: there is none. `replication`: an IP address on each
+        replication link, the preferred one first. `expected`: the `found` of earlier checks. `probed`: the guest has a
+        --probe-address, so a failed link that its clients may not need is left to that probe.
         """
         self.found: set[str] = set()
         self._interfaces = interfaces
@@ -192,8 +192,8 @@ class UplinkCheck:
         return self._interface(name)
 
     def _client_subnets(self) -> list[str]:
-        """Return the interfaces on which a host without a default route may have clients. Replication links count only
-        if there are no others, and the preferred one last.
+        """Return the names of the interfaces on which a host without a default route may have clients. Replication
+        links are omitted, the preferred one first, for as long as another interface remains.
         """
         names = {each.removeprefix("subnet ") for each in self._expected if each.startswith("subnet ")}
         addressed = {at: each for at, each in self._interfaces.items() if each.addresses and each.kind != "dummy"}

@@ -22,7 +22,7 @@ _BLOCK: Final = 4096  # bytes; the log's size is a multiple of this, whatever th
 
 
 def render(regions: int, differing: Iterable[int]) -> bytes:
-    """Return a log of `regions` regions, in which those in `differing` are out of sync."""
+    """Return a dm mirror's sync log for a disk of `regions` regions, in which those in `differing` are out of sync."""
     bits = bytearray(b"\xff" * -(-regions // 8))
     for region in differing:
         bits[region // 8] &= ~(1 << region % 8)
@@ -32,8 +32,9 @@ def render(regions: int, differing: Iterable[int]) -> bytes:
 
 @contextmanager
 def device(log: bytes) -> Iterator[tuple[int, int]]:
-    """Provide a log as a block device, by its major and minor number. Load the mirror within the `with` block. Raises
-    OSError.
+    """Put a mirror's sync log on a loop device, and yield its major and minor number. Raises OSError.
+
+    Load the mirror's table within the `with` block, because the device is freed at its last close.
     """
     file = syscalls.memfd_create("checkpointd-mirror-log")
     try:

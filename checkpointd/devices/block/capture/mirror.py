@@ -70,9 +70,8 @@ class MirroredDisks:
         """Open or create the write log, and wait until the guest's supervisor has started the NBD server. The disks'
         tables do not change until watch(). Raises HypervisorError.
 
-        `on_problem` is called on another thread when the write log has been deleted. `restart_supervisor` is called
-        on any thread, and only if the supervisor is stopped or hung: until its successor is ready, no process would
-        recover the guest or notify the secondary if this one died.
+        `on_problem` is called on another thread when the write log has been deleted. `restart_supervisor` is called on
+        any thread, and only if the supervisor is stopped or hung, because the guest is unsupervised during a restart.
         """
         self._server = NbdServer(run_dir, info.uuid)
         self._on_problem = on_problem
@@ -135,7 +134,7 @@ class MirroredDisks:
         self._wake.set()
 
     def copy(self, regions: RegionSet) -> None:
-        """Have the kernel copy these regions to the NBD server."""
+        """Queue these regions for a resync. The kernel later copies them from the volume to the NBD server."""
         with self._requesting:
             self._requested.append(regions)
             self.write_log.copy_left += regions.bitmap.count(1) * REGION_BYTES
@@ -178,9 +177,9 @@ class MirroredDisks:
             self._resources.close()
 
     def end(self) -> None:
-        """End replication: detach the mirrors, stop the NBD server, and delete the write log. Also removes each disk
-        that no guest has open. Raises HypervisorError, and then has the effect of close(). If the storage hangs,
-        see NbdServer.abandon().
+        """End replication: detach the mirrors, stop the NBD server, delete the write log, and remove each disk's device
+        unless a guest has it open. If the storage hangs, that is deferred until it responds. After a HypervisorError,
+        the polling thread has stopped, and the server keeps running.
         """
         stopped, stall = self._stop_thread(), self.stall()
         try:
@@ -237,7 +236,7 @@ class MirroredDisks:
             disk.drain()
 
     def _stop_thread(self) -> bool:
-        """Stop the polling thread. Return False if it hangs in a table swap, and so still uses the resources."""
+        """Stop the thread that polls the disks. Return False if it hangs in a device-mapper call, and has not ended."""
         self._stopping = True
         self._wake.set()
         if not self._lock.acquire(timeout=STOP_TIMEOUT):  # _drain() changes no table after this
@@ -281,7 +280,7 @@ class MirroredDisks:
         self._update_copy()
 
     def _update_copy(self) -> None:
-        """Pass the requested regions to their disks, and store the remaining bytes of the copy in the write log."""
+        """Pass the regions that copy() has queued to their disks, and store the bytes left to copy in the write log."""
         with self._requesting:
             for regions in self._requested:
                 self._disks[regions.disk].copy(regions)
@@ -290,7 +289,7 @@ class MirroredDisks:
 
 
 class _RegionBuffer(threading.local):
-    """Page-aligned memory for O_DIRECT, for each thread. Under Xen, a new mapping costs more than hashing it."""
+    """Each thread's page-aligned buffer for reading a region with O_DIRECT. It is reused: mmap is slow under Xen."""
 
     def __init__(self) -> None:
         self.memory = mmap.mmap(-1, REGION_BYTES)
@@ -344,8 +343,8 @@ class _Disk:
     def _check_refused_reads(self) -> None:
         """Flag the volume as failed if the NBD server has refused a read during the table swap in progress.
 
-        The kernel retries a failed read on the NBD device, and the swap clears the error from the mirror's status. At
-        other times such a read proves nothing, because any program can open that device.
+        The kernel reads from that server only after a read from the volume has failed, and the swap hides this error.
+        Outside a swap, a refused read proves nothing, because any program can open the NBD device.
         """
         if self._refused_reads not in (None, self._write_log.refused_reads):
             self._write_log.mark_failed(self._number)
@@ -360,12 +359,13 @@ class _Disk:
 
     @property
     def is_copying(self) -> bool:
-        """Whether regions are left that this disk is able to copy."""
+        """Whether this disk is mirrored, and has regions that the kernel has yet to copy for a resync."""
         return self.left > 0 and self.machine.state in (MirrorState.MIRRORED, MirrorState.COPYING)
 
     def poll(self, *, hold_copy: bool) -> None:
-        """Read the mirror's status, and perform the resulting steps. An error is logged once, and the next poll
-        retries. `hold_copy`: start no further copy step.
+        """Read the mirror's status, and swap the disk's table if the mirror has failed or can copy more regions.
+
+        `hold_copy`: start no further copy. An error is logged once, and the next poll retries.
         """
         try:
             mirror = self.read_status()
@@ -395,9 +395,10 @@ class _Disk:
         self._last_error = ""
 
     def _is_step_due(self) -> bool:
-        """Return whether the next regions may be copied: the secondary has caught up, and the resync rate allows it.
+        """Return whether the kernel may copy a resync's next regions: the secondary has acknowledged most of the write
+        log up to the end of the last copy, and the resync rate allows it.
 
-        The guest's writes since the last copy step do not count, because a busy guest keeps the ring full.
+        The guest's later writes do not count, because a busy guest keeps the write log full.
         """
         write_log = self._write_log
         if self._step_end is None:
@@ -477,7 +478,7 @@ class _Disk:
             self.machine.done(step)
 
     def _copy_some(self, count: int) -> None:
-        """Have the kernel copy the next `count` pending regions."""
+        """Load a mirror table with which the kernel copies the next `count` regions of a resync to the NBD server."""
         some = [self._pending.pop() for _ in range(min(count, self._pending.count))]
         # Until a region is copied, the kernel writes to the volume alone there. The next engine must resync it.
         self._write_log.mark(self._number, some)
@@ -490,7 +491,7 @@ class _Disk:
         self._submitted, self._step_end = some, None
 
     def _load_mirror(self, sync_log: Device | None) -> None:
-        """Swap the table for a mirror. `sync_log`: lists the regions that are in sync; None: all are."""
+        """Swap the disk's table for a mirror. `sync_log`: a device that lists the regions to copy; None: copy none."""
         if self._current_size() != self._size:  # the mirror would shrink the disk below the guest
             raise OSError(errno.ESTALE, "the disk was resized during this session. Restart the primary.")
         self._refused_reads = self._write_log.refused_reads
@@ -517,7 +518,7 @@ def _remove_detached(info: DomainInfo) -> None:
 
 
 def _state_of(table: dm.Table) -> MirrorState:
-    """Return the state in which the previous engine, or the hotplug script, has left a disk."""
+    """Return the MirrorState of a disk from the table that the previous engine or the hotplug script has left."""
     if table.kind == "linear":
         return MirrorState.LINEAR
     return MirrorState.COPYING if table.params.startswith("disk") else MirrorState.MIRRORED

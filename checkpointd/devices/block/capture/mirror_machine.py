@@ -42,7 +42,7 @@ class MirrorState(Enum):
 
 
 class MirrorStep(Enum):
-    """An action of the driver (mirror.py). If a step fails, the driver skips the rest and polls again later."""
+    """An action on a disk's table or write log, for mirror.py to perform. If one fails, the later ones are skipped."""
 
     MARK_LOST = "flag in the write log that writes are missing from now on"
     MARK_ALL = "mark all regions as written, because writes were not recorded"
@@ -62,14 +62,14 @@ class MirrorMachine:
     """Tracks the table of one disk, and returns the steps that change it."""
 
     def __init__(self, state: MirrorState) -> None:
-        """`state`: that of the device's current table."""
+        """`state`: the state that corresponds to the disk's current device-mapper table."""
         self.state = state
         self._volume_failed = False  # detected, but the table is still a mirror
 
     def watch(self, mirror: MirrorStatus | None) -> list[MirrorStep]:
         """Return the steps that start mirroring the disk, so that every write is recorded in the write log.
 
-        Call this when the engine starts to read that log. The NBD server may be a new one. `mirror`: see poll().
+        Call this when the engine starts to read that log. `mirror`: the table's status; None: it is no mirror.
         """
         if self.state is MirrorState.FAILED:
             return []

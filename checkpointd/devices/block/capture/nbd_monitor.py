@@ -21,8 +21,8 @@ MIRROR_INTERVAL: Final = 2.0  # s between two checks of a healthy mirror; each l
 
 
 class NbdMonitor:
-    """Supervises one NBD server on its own thread, so that blocking calls to storage and to Xen cannot delay each
-    other.
+    """Keeps one guest's NBD server running. It has its own thread, so that its calls to storage and the supervisor's
+    calls to Xen cannot block each other.
     """
 
     def __init__(self, server: NbdServer, clock: Clock) -> None:
@@ -46,8 +46,10 @@ class NbdMonitor:
         self._thread.start()
 
     def finish(self, terminating: Callable[[], bool]) -> None:
-        """Report that the engine is done, and block until the NBD server no longer needs this process. `terminating`
-        returns whether SIGTERM was received.
+        """Record that the engine has exited or finished, and block until the NBD server no longer needs this
+        supervisor.
+
+        `terminating` returns whether the supervisor has received SIGTERM.
         """
         self._terminating = terminating
         self._engine_done = True
@@ -79,7 +81,7 @@ class NbdMonitor:
         )
 
     def _perform(self, actions: list[NbdAction]) -> bool:
-        """Perform actions in order. Returns True for EXIT."""
+        """Perform the state machine's actions in order, and return whether one of them was EXIT."""
         for action in actions:
             match action:
                 case NbdAction.START:
@@ -108,7 +110,7 @@ class NbdMonitor:
         return False
 
     def _reap(self, pid: int) -> bool:
-        """Return whether a child has exited, and log the cause unless that was requested."""
+        """Reap the NBD server `pid` if it has exited, and return whether it has. An unexpected exit is logged."""
         exited, status = os.waitpid(pid, os.WNOHANG)
         if exited and (code := os.waitstatus_to_exitcode(status)) and self._server.configured:
             cause = f"signal {-code}" if code < 0 else os.strerror(code)

@@ -88,7 +88,7 @@ class NbdServer:
     """Controls one guest's NBD server and write log, from any process. Methods raise OSError and HypervisorError."""
 
     def __init__(self, run_dir: Path, uuid: str, devices: NbdDevices | None = None) -> None:
-        """`devices` replaces the kernel's in tests."""
+        """`devices`: a substitute for the kernel's NBD devices, for tests."""
         self.uuid = uuid
         self.directory = run_dir / _ROOT / uuid
         self._devices = devices or KernelNbd()
@@ -149,8 +149,8 @@ class NbdServer:
     # ------------------------------------------------------------ for any process
 
     def configure(self, disks: Mapping[str, int]) -> None:
-        """Create the write log for these disks (name: bytes), unless it exists. One for other disks is removed first.
-        Also raises NativeError.
+        """Create the write log for `disks`, which maps names to sizes in bytes, unless it exists. An existing write log
+        for other disks is removed first. Raises OSError, HypervisorError and NativeError.
         """
         description = codec.dumps(disks)
         with self._control_lock():
@@ -204,7 +204,10 @@ class NbdServer:
         )
 
     def remove(self, *, unless_superseded: bool = False) -> None:
-        """Detach the mirror, stop the server, free its devices, and delete the write log. Idempotent."""
+        """Detach the mirror, stop the server, free its devices, and delete the write log. Idempotent.
+
+        `unless_superseded`: do nothing if a newer supervisor is running.
+        """
         with self._control_lock():
             if not (unless_superseded and self.is_superseded()):  # checked again: a new engine may use the log by now
                 self._remove()
@@ -307,8 +310,9 @@ class NbdServer:
                 raise
 
     def _start(self, on_fork: Callable[[int], object]) -> None:
-        """Fork the server, and connect the devices once it is ready: on an overloaded host, a process can need longer
-        to start than the kernel waits for a reply. A server that gets no sockets exits.
+        """Fork the NBD server, pass its pid to `on_fork`, and connect the NBD devices to it once it is ready.
+
+        On an overloaded host, the server's start can take longer than the kernel would wait for a reply.
         """
         disks = codec.loads(dict[str, int], (self.directory / _DISKS).read_bytes())
         parent, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -332,7 +336,10 @@ class NbdServer:
                 socket.send_fds(parent, [b"\0"], [end.fileno() for end in ends])
 
     def _connect(self, disk: str, size: int, index: int | None) -> tuple[int, socket.socket]:
-        """Connect a disk's device, or a free one if `index` is None. Returns its index and the server's socket."""
+        """Connect the NBD device `index`, or a free one if None, to a new socket pair for a disk of `size` bytes.
+
+        Returns the device's index, and the socket on which the server is to receive its requests.
+        """
         deadline = time.monotonic() + RECONNECT_TIMEOUT
         while time.monotonic() < deadline:
             server_end, kernel_end = socket.socketpair()
@@ -355,7 +362,7 @@ class NbdServer:
         )
 
     def _map(self, half_full: int) -> CData:
-        """Map the write log for a server that signals `half_full`, and lock it into memory. Raises NativeError."""
+        """Map and lock the write log. `half_full`: the FIFO to signal when it is half full. Raises NativeError."""
         out = ffi.new("struct ck_write_log **")
         with self.open_file(_MEMORY) as memory:
             if status := lib.ck_write_log_map(memory, half_full, out):
@@ -376,14 +383,15 @@ class NbdServer:
             yield fd
 
     def _write(self, name: str, content: bytes) -> None:
-        """Replace a file atomically."""
         temporary = self.directory / f"{name}.{os.getpid()}"
         temporary.write_bytes(content)
         temporary.replace(self.directory / name)
 
     @contextmanager
     def _killable(self) -> Iterator[None]:
-        """Allow a process that waits for a lock to kill this one, if it is stopped during a `with` block."""
+        """Register this process for a `with` block as one that holds or awaits the control lock. If it is stopped by a
+        signal meanwhile, another process that needs the lock may kill it.
+        """
         marker = self.directory / f"{_STARTING}.{os.getpid()}"
         make_private_directory(self.directory)
         with suppress(OSError):  # the locks also work on a full file system
@@ -460,12 +468,14 @@ class WriteLogClient(Closing):
         return None
 
     def close(self) -> None:
-        """Idempotent."""
         self._files.close()
 
 
 def fork_server(write_log: CData, parent: socket.socket, keep: list[int]) -> int:
-    """Fork a server and return its pid. See ck_nbd_server_start (csrc/nbd_server.h). Raises HypervisorError."""
+    """Fork an NBD server that records writes in `write_log`, and return its pid. Raises HypervisorError.
+
+    It receives its connections over `parent`, and closes all other descriptors except `keep` (csrc/nbd_server.h).
+    """
     timeout_ns = round(RING_FULL_TIMEOUT * 1e9)
     pid: int = lib.ck_nbd_server_start(write_log, parent.fileno(), keep, len(keep), MARGIN, timeout_ns)
     if pid < 0:
@@ -486,7 +496,7 @@ def detach_unserved(run_dir: Path) -> list[str]:
 
 
 def _is_locked(fd: int) -> bool:
-    """Return whether a server holds the lock. The probe is shared, so concurrent probes do not affect each other."""
+    """Return whether an NBD server has locked the file `fd`. The test takes a shared lock, so tests do not conflict."""
     if not try_lock(fd, fcntl.LOCK_SH):
         return True
     fcntl.flock(fd, fcntl.LOCK_UN)

@@ -29,7 +29,7 @@ class OutOfSync:
     """
 
     def __init__(self, sizes: Iterable[int]) -> None:
-        """`sizes`: of each disk, in bytes."""
+        """`sizes`: the size of each of the guest's disks, in bytes."""
         self.nbytes = 0  # the size of the regions in the set
         self._sizes = [*sizes]
         self._regions = [RegionBitmap(disk) for disk in range(len(self._sizes))]
@@ -53,7 +53,7 @@ class OutOfSync:
         return [some for regions in self._regions for some in regions.sets()]
 
     def add(self, sets: Iterable[RegionSet]) -> None:
-        """Add regions, which must exist. Earlier transfers to them no longer count."""
+        """Add regions, which must be within their disks. Any part of them that was transferred is needed again."""
         for some in sets:
             self._change(RegionBitmap.add, some)
             self._partial = {key: sectors for key, sectors in self._partial.items() if not some.has(*key)}

@@ -15,7 +15,7 @@ from checkpointd.util.errors import HypervisorError
 
 
 class DiskSize(NamedTuple):
-    """The sizes of one disk, in bytes."""
+    """The size of a disk as the guest sees it, and the size of its volume, in bytes."""
 
     disk: int  # what the guest sees
     volume: int  # what it can grow to

@@ -30,7 +30,7 @@ class SyncPoints(NamedTuple):
 
 
 class Baseline(NamedTuple):
-    """A volume equals each of `points` outside the regions in `dirty`."""
+    """The statement that a volume equals each sync point in `points`, except in the regions of the bitmap `dirty`."""
 
     points: tuple[SyncPoints, ...]
     dirty: bytes  # bitmap; regions beyond its end are dirty
@@ -76,7 +76,7 @@ def mark(bitmap: bytearray, start: int, end: int) -> bool:
 
 
 def compress(bitmap: bytes) -> bytes:
-    """Return a bitmap in the form in which it is stored and sent."""
+    """Compress a bitmap of regions, to store or send it. decompress() restores it with its exact length."""
     return _deflate(pack_bits(bitmap + b"\1"))  # one more bit marks the end
 
 

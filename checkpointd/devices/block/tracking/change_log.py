@@ -64,7 +64,7 @@ _COMPRESSED: Final = codec.EncodedAs(bytes, bitmaps.compress, bitmaps.decompress
 @codec.serializable
 @dataclass(frozen=True, slots=True)
 class ChangeRecord:
-    """The content of a `.changes` file."""
+    """The stored part of a change log: a volume's sync points, its dirty regions, and evidence of its content."""
 
     volume: str  # path
     identity: str  # of the volume: block.volume.identity()
@@ -94,7 +94,10 @@ class ChangeRecord:
         return dict(zip(self.samples, self.sample_eras or repeat(0), strict=False))
 
     def accepted_by(self, peer: str) -> ChangeRecord:
-        """Return the record after `peer` has accepted a session. That clears `crash_peer` if it names this peer."""
+        """Return this record with `crash_peer`, the standby at this host's last crash, cleared if that is `peer`.
+
+        Call this once `peer` has accepted a session.
+        """
         return replace(self, crash_peer="") if self.crash_peer == peer else self
 
     def all_bitmaps(self) -> tuple[PeerBitmap, ...]:
@@ -115,9 +118,9 @@ class Changes(NamedTuple):
     eras: Sequence[int] | None  # None: it has no map
 
     def baseline(self, bitmap: PeerBitmap | None = None) -> Baseline:
-        """Return the baseline of `bitmap`, which is one of the record's `peers`, or by default of the record itself.
+        """Return the baseline for the current standby, or for the other peer whose `bitmap` is given.
 
-        The regions that the era map shows as written since then are dirty in it.
+        Its dirty regions include those that the era map shows as written since its sync points.
         """
         record, eras = self
         if bitmap:
@@ -125,7 +128,7 @@ class Changes(NamedTuple):
         return Baseline(record.points, _with(self.written(), record.unverified))
 
     def written(self) -> bytes:
-        """Return the bitmap of the regions that the guest may have written since the record's own sync points."""
+        """Return the bitmap of the regions that the guest may have written since the current standby's sync points."""
         return self.record.dirty if self.eras is None else _merged(self.record, self.eras)
 
     def baseline_for(self, theirs: Baseline) -> Baseline | None:
@@ -163,7 +166,7 @@ class ChangeLog:
     """
 
     def __init__(self, host_dir: Path, uuid: str, disk: str) -> None:
-        """`host_dir`: OwnershipStore.host_dir. The log is beside the guest's disk journal."""
+        """`host_dir`: the directory with this host's state. The log's files are beside the guest's disk journal."""
         self._directory = directory = journal_of(host_dir, uuid).parent
         self._stem = f"{uuid}.{disk}"
         self._path = directory / f"{self._stem}.changes"
@@ -178,8 +181,8 @@ class ChangeLog:
     # ------------------------------------------------------------ evidence
 
     def inspect(self, volume: Path) -> VolumeEvidence:
-        """Return whether a volume that is not being written has what its guest left on it, with the samples of its
-        last sync. Reads up to STOP_SAMPLES MiB. Changes and raises nothing.
+        """Return whether an idle volume still has what its guest last wrote to it, together with the samples of its
+        last sync. Reads up to STOP_SAMPLES MiB, changes nothing, and never raises.
         """
         with suppress(OSError, ValueError, state_file.NewerStateError):
             for _ in range(2):  # close() may remove the map after the record was read
@@ -190,12 +193,9 @@ class ChangeLog:
         return write_evidence.NO_EVIDENCE
 
     def is_modified(self, volume: Path) -> bool:
-        """Return whether the volume has changed since its change log was closed.
+        """Return whether the volume has changed since its change log was closed; False if that is open or unreadable.
 
-        False if the log is open or unreadable.
-
-        A log that was restored from a backup is used too, because the journal beside it is then outdated. Raises no
-        OSError.
+        Unlike other methods, this also accepts a log that was restored from a backup. Raises no OSError.
         """
         with suppress(OSError, ValueError):
             if (record := self.load(allow_copy=True)) and record.closed:
@@ -205,10 +205,10 @@ class ChangeLog:
     def report(
         self, volume: Path, extents: Sequence[tuple[int, int]], read: Callable[[], Sequence[int]] | None = None
     ) -> ContentReport:
-        """Return the checksum of each extent, and whether it was written, for another host's containment check.
+        """Return the checksum of each extent, and whether its region is dirty, for another host's containment check.
 
-        `extents`: offset and length, in bytes. `read`: see changes(). Without a valid log, no region counts as written.
-        Raises no OSError.
+        `extents`: offset and length, in bytes. `read` returns the era map's content while the guest runs. Without a
+        valid change log, no region counts as dirty. Raises no OSError.
         """
         found = {}
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
@@ -263,10 +263,10 @@ class ChangeLog:
     # ------------------------------------------------------------ while the guest runs on this host
 
     def start(self, volume: Path, size: int, kind: EraMapFormat, attach: Callable[[Path], None] | None = None) -> Path:
-        """Start a run of the guest on a volume of `size` bytes, and return its empty era map. Every write must be
-        entered there before it reaches the volume. If that cannot be arranged, call stop_tracking().
+        """Create and return an empty era map for a guest that is about to run on a volume of `size` bytes. Every write
+        must be entered in the map before it reaches the volume. If that cannot be arranged, call stop_tracking().
 
-        `attach` formats the map. The record names it only afterwards, so a crash never leaves one that is unreadable.
+        `attach` formats the map before the log refers to it, so that a crash never leaves a log with an unreadable map.
         """
         with self._locked():
             record = self._verified(volume) or replace(_new(volume), dirty=_clean(size))
@@ -283,8 +283,8 @@ class ChangeLog:
             return path.absolute()
 
     def stop(self, era_file: Path, volume: Path) -> None:
-        """Store the stop samples of the volume, because the run with this era map has ended cleanly. `volume`: its
-        OpenVolume.source.
+        """Record that the guest's run with the era map `era_file` has ended cleanly, and store the volume's stamp and
+        samples of its last writes. `volume`: a path to the file or device that the guest had open.
         """
 
         def closed(record: ChangeRecord) -> ChangeRecord:
@@ -342,8 +342,10 @@ class ChangeLog:
         self._update(era_file, following)
 
     def extend(self, era_file: Path, points: SyncPoints) -> None:
-        """Add epochs that the guest reaches in this run to the sync points. If their session is already there, only its
-        last epoch changes.
+        """Add `points`, epochs that the guest reaches while it uses the era map `era_file`, to the volume's sync
+        points.
+
+        If the log already has a range of epochs of their session, only the end of that range changes.
         """
         self._update(era_file, lambda record: _extended(record, points))
 
@@ -366,7 +368,7 @@ class ChangeLog:
         """Drop the sync points before `epoch` of `session`, and mark the regions clean that were not written since.
 
         Does nothing unless that epoch is already a sync point. `dirty`: the bitmap of the regions that were written
-        after that epoch and before `era`. `samples`: as for advance().
+        after that epoch and before `era`. `samples`: from take_samples() during `era`.
         """
 
         def narrowed(record: ChangeRecord) -> ChangeRecord:
@@ -381,7 +383,7 @@ class ChangeLog:
     def take_samples(self, volume: Path, written: Mapping[int, int]) -> DatedSamples:
         """Flush the volume, and return dated samples of the `written` blocks, plus the stored samples that still match.
 
-        `written`: from RecentWrites.take(). Without a valid log, the result is empty.
+        `written`: the era of each recently written block, by its offset. Without a valid log, the result is empty.
         """
         with self._ignoring_damage():
             if record := self.load():
@@ -428,8 +430,9 @@ class ChangeLog:
     def add_point(self, era_file: Path | None, point: SyncPoints, era: int, size: int, theirs: Baseline | None) -> None:
         """Record the volume's content at the start of `era` as the sync point `point`, with a new bitmap for its peer.
 
-        That content must be on stable storage. `size`: of the disk, in bytes. For `era_file` see changes(), and for
-        `theirs` SyncSource.start(). Raises ValueError as changes() does.
+        That content must be on stable storage. `era_file`: the current era map; None: the guest is stopped. `size`: of
+        the disk, in bytes. `theirs`: the peer's stored baseline, whose bitmap is kept too. Raises ValueError if the log
+        is damaged, or has another era map.
         """
         peer = peer_of(point.session)
 
@@ -477,8 +480,9 @@ class ChangeLog:
             self.remove()
 
     def rebase(self, volume: Path, baseline: Baseline) -> None:
-        """Replace or create the baseline of a volume that is being overwritten. Its clean regions must be on stable
-        storage, and every region that was written since the last call must have been dirty then.
+        """Store `baseline` for a volume that a resync is overwriting. Its clean regions must be on stable storage.
+
+        Each region that was written since the previous baseline was stored must have been dirty in that one.
         """
         with self._locked():
             samples: tuple[ExtentSample, ...] = ()
@@ -508,8 +512,8 @@ class ChangeLog:
             self._store(replace(record, closed=closed, samples=tuple(samples), peers=tuple(peers)))
 
     def close_replica(self, volume: Path, extents: Iterable[tuple[int, int]]) -> None:
-        """Start the log of a replica that the secondary no longer writes to. It has no sync point, and only shows
-        whether the volume changes. `extents`: for its stop samples (offset and length, in bytes).
+        """Create a closed change log for a replica's volume that the secondary no longer writes to. It has no sync
+        point, and only shows whether the volume changes later. `extents`: the offsets and lengths to sample, in bytes.
         """
         with self._locked():
             write_evidence.flush(volume)
@@ -524,7 +528,9 @@ class ChangeLog:
     # ------------------------------------------------------------ files
 
     def load(self, *, allow_copy: bool = False) -> ChangeRecord | None:
-        """Return the record; None: there is none. Raises ValueError if it is damaged, or is a copy."""
+        """Return the log's stored ChangeRecord; None: there is none. Raises ValueError if it is damaged, and unless
+        `allow_copy`, if its file was copied or restored from a backup.
+        """
         try:
             with self._path.open("rb") as file:
                 data, this_file = file.read(), file_id(file.fileno())
@@ -565,7 +571,7 @@ class ChangeLog:
         return Changes(record, era_map.read(path, record.map_format) if path else None)
 
     def _recovered(self, record: ChangeRecord, volume: Path) -> Changes:
-        """Return the record and era map of a volume that is not in use, allowing for a rollback after a crash.
+        """Return `record` with the writes in its era map, for an idle volume that a crash may have rolled back.
 
         After a crash, a region stays clean only if matching samples prove that the volume has its last write. If no
         sample of the run matches, all sync points are dropped. Raises ValueError.
@@ -638,10 +644,7 @@ class ChangeLog:
         return same and not (self.written_since(record, volume) or self._map_overwritten(record))
 
     def _update(self, era_file: Path | None, change: Callable[[ChangeRecord], ChangeRecord]) -> None:
-        """Apply `change` to the stored record.
-
-        Do nothing if that is invalid, or names another era map than `era_file`.
-        """
+        """Apply `change` to the stored record, unless that is invalid or names another era map than `era_file`."""
         with self._locked(), self._ignoring_damage():
             record = self.load()
             if record is not None and record.map_name == (era_file.name if era_file else ""):
@@ -709,7 +712,7 @@ def _new(volume: Path) -> ChangeRecord:
 def _has_crashed(record: ChangeRecord, volume: Path) -> bool:
     """Return whether the guest's last run has ended without a clean stop, so that the volume may have been rolled back.
 
-    That excludes a run with a flat era map in this boot, because the kernel would show any later write to its volume.
+    False for an embedded guest's run (a FLAT era map) in this boot, because its volume's stamp would show a rollback.
     """
     is_accounted = record.map_format is EraMapFormat.FLAT and record.stamp.boot == write_evidence.stamp(volume).boot
     return record.map_name != "" and not record.closed and not is_accounted

@@ -46,7 +46,8 @@ def name_of(device: str) -> str:
 def create(
     device: str, volume: str, size: int | None, change_log: ChangeLog, path: Path, loops: AbstractContextManager[None]
 ) -> str:
-    """Start tracking for a guest's device that is about to be created, and return the block device to put it over.
+    """Create the dm-era device that tracks the writes to a volume, and return its path. The caller then creates the
+    guest's `device` on top of it.
 
     `volume`: the block device of the volume at `path`; it is returned if tracking is unavailable. `size`: bytes to use
     of it; None: all. `loops`: held while a loop device is chosen. Raises OSError only if a change log that would miss
@@ -146,8 +147,9 @@ def release(device: str) -> None:
 
 
 def tracker(device: str, size: int, drain: Callable[[], None]) -> Tracker | None:
-    """Return the change tracking of a guest's device of `size` bytes; None: it has none. `drain` returns once all
-    writes that were in flight have completed and are recorded. Raises OSError.
+    """Return the Tracker for the change log of a guest's device of `size` bytes; None: its writes are not tracked.
+
+    `drain` must return once all writes that were in flight have completed and are recorded. Raises OSError.
     """
     name = name_of(device)
     table = dm.read(name)
@@ -188,7 +190,10 @@ def _read(name: str, era_file: Path) -> Sequence[int]:
 
 
 def _usage(name: str) -> era_map.Usage:
-    """Return the usage of an era device's metadata. The caller holds _exclusive()."""
+    """Return how many metadata blocks the era device `name` uses, after dropping any stale metadata snapshot.
+
+    The caller holds _exclusive().
+    """
     if dm.status(name)[3] != "-":  # left by an engine that was killed
         dm.message(name, "drop_metadata_snap")
     # A second query, because the first one has also counted the blocks that its own commit freed.

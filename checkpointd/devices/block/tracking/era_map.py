@@ -52,12 +52,12 @@ class Usage(NamedTuple):
 
     @property
     def has_unmerged_eras(self) -> bool:
-        """Whether the write sets of several past eras are not merged yet."""
+        """Whether more blocks than normal are in use, because dm-era has yet to merge the bitmaps of past eras."""
         return self.used > self._normal
 
     @property
     def fits_snapshot(self) -> bool:
-        """Whether there is space for a metadata snapshot. It and the open transaction may each copy every block."""
+        """Whether there is space for a metadata snapshot: twice the blocks in normal use must be free."""
         return self.total - self.used >= 2 * self._normal
 
     @property
@@ -167,7 +167,7 @@ def _entries(file: BinaryIO, root: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _block(file: BinaryIO, number: int, xor: int) -> bytes:
-    """Return a block whose checksum is correct. Raises ValueError."""
+    """Read a block of dm-era's metadata. `xor`: the checksum's constant for its type. Raises ValueError if damaged."""
     file.seek(number * _BLOCK)
     block = file.read(_BLOCK)
     if len(block) != _BLOCK or _crc32c(block[4:]) ^ xor != int.from_bytes(block[:4], "little"):
@@ -198,6 +198,6 @@ def _shifted_out(value: int, bits: int) -> int:
 
 @cache
 def _effect(bits: int) -> list[int]:
-    """Return the positions of the ones in the CRC register after `bits` steps that start with 1."""
+    """Return the set bits of the CRC register after a single 1 bit and `bits` - 1 zeros have passed through it."""
     register = _shifted_out(_POLYNOMIAL, bits - 1)
     return [position for position in range(32) if register >> position & 1]

@@ -35,7 +35,7 @@ _POINTS: Final = struct.Struct("<16sQQ")
 @codec.serializable
 @dataclass(frozen=True, slots=True)
 class PeerBitmap:
-    """A baseline that is kept for one peer."""
+    """A volume's baseline for a resync with one peer: the sync points of that peer, and the regions written since."""
 
     peer: str  # peer_of() its sessions, or FORMER_OWNER
     points: tuple[SyncPoints, ...]
@@ -66,13 +66,14 @@ class PeerBitmap:
 
 
 def peer_of(session: str) -> str:
-    """Return the name of a session's secondary or learner: the prefix that the session ID shares with its journal's."""
+    """Return the name under which bitmaps for a session's secondary or learner are kept: a prefix of the session ID."""
     return session[: len(FORMER_OWNER)]
 
 
 def confirmed(bitmaps: Sequence[PeerBitmap], peer: str, theirs: Baseline | None) -> tuple[PeerBitmap, ...]:
-    """Return the bitmaps, newest first, that are still needed once `peer` has the baseline `theirs` on stable storage.
-    That peer needs only the newest one that shares a sync point with it.
+    """Return `bitmaps` without those that `peer` no longer needs, now that it has stored the baseline `theirs`.
+
+    `bitmaps` are newest first. That peer needs only the newest one that shares a sync point with `theirs`.
     """
     shared = (each for each in bitmaps if theirs and overlap(each.points, theirs.points))
     used = next((each for each in shared if each.peer in (peer, FORMER_OWNER)), None)

@@ -54,7 +54,7 @@ class RecentWrites:
 
 
 def renewed(volume: Path, old: DatedSamples, written: Mapping[int, int]) -> DatedSamples:
-    """Return samples of the blocks from RecentWrites.take(), and the `old` ones that still match. Raises OSError."""
+    """Sample the `written` blocks (era by offset), and add the `old` samples that still match. Raises OSError."""
     new = write_evidence.sample(volume, ((offset, SAMPLE_BYTES) for offset in written))
     dated = {each: written[each.offset] for each in new if each.crc != _ZEROS}  # an older volume has zeros too
     return dict(islice({**dated, **matching(volume, old)}.items(), SAMPLES_MAX))  # unchanged content keeps its era

@@ -32,14 +32,15 @@ class SyncSource:
 
     @classmethod
     def stopped(cls, log: ChangeLog, volume: Path, size: int) -> SyncSource:
-        """Close the change log of a volume that no domain is using, and return its source. `size` is in bytes."""
+        """Close the change log of a volume that no domain uses, and return a SyncSource for it. `size` is in bytes."""
         log.close(volume)
         return cls(log, volume, size, None)
 
     def start(self, point: SyncPoints, theirs: Baseline | None) -> None:
-        """Make the volume's content the sync point `point`, which is one epoch that its session has not used before.
+        """Begin a round of copying to a peer, by recording the volume's present content as the sync point `point`.
 
-        `theirs`: the baseline that the peer has on stable storage. Its bitmap is kept until the next round.
+        `point` is one epoch that its session has not used before. `theirs`: the baseline that the peer has stored. The
+        dirty bitmap for that baseline is kept until the next round.
         """
         era = self._tracker.next_era() if self._tracker else 1
         write_evidence.flush(self._volume)  # a write that a power failure undoes would not count as dirty
@@ -68,7 +69,7 @@ class SyncSource:
     def inheritance(self, session: str) -> tuple[PeerBitmap, ...]:
         """Return the dirty bitmaps that this volume keeps for other hosts, for the peer of `session` to inherit.
 
-        They are also valid for that peer's volume, once it is an exact copy of a stopped guest's.
+        They become valid for that peer's volume once the guest has stopped, and both volumes are identical.
         """
         changes = self._log.changes(*self._run)
         return changes.detached(changes.record.bitmaps_except(peer_of(session)))

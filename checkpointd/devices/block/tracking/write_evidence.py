@@ -154,11 +154,11 @@ def stamp(volume: Path) -> Stamp:
 
 
 def written_since(volume: Path, then: Stamp, *, closed: bool) -> bool:
-    """Return whether the kernel shows writes to a volume after its last tracked writer stopped. Raises OSError.
+    """Return whether a volume's stamp shows a write by another program since the stamp `then`. Raises OSError.
 
-    `closed`: `then` was taken after the last tracked write. Otherwise the writer crashed at an unknown time, and only
-    writes to a block device after a reboot can be distinguished from its own. A file's times are only tested for
-    equality, because the clock of this boot may be behind or ahead of the one that has set them.
+    `closed`: `then` was taken after the last tracked write. Otherwise the tracked writer has crashed at an unknown
+    time, so only writes to a block device after a reboot are detected. A file's times are tested only for equality,
+    because the clock may have changed at a reboot.
     """
     now = stamp(volume)
     if now.boot == then.boot:
