@@ -58,10 +58,7 @@ def put_volatile(path: Path, data: bytes) -> None:
 
 
 def _write(path: str, data: bytes | Callable[[int], bytes], files: FileSystem, *, truncate: bool) -> None:
-    """Write and sync a file.
-
-    Without `truncate`, overwrite it in place, so that it needs no new blocks, and then cut it.
-    """
+    """Write and sync a file. Without `truncate`, overwrite it in place, so that it needs no new blocks."""
     fd = files.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if truncate else 0), 0o600)
     try:
         view = content = data(fd) if callable(data) else data

@@ -47,7 +47,7 @@ def unknown(name: str, code: ProblemCode, message: str, hint: str) -> CheckResul
 def refused(
     name: str, code: ProblemCode, message: str, hint: str, error: type[CheckpointdError] = CheckpointdError
 ) -> CheckResult:
-    """Return a refusal. `error` is what `checkpointd primary` would raise, and determines the exit code."""
+    """Return the result of a failed check `name`. It has the exit code of `error`, which the primary would raise."""
     return CheckResult(name, Verdict.REFUSED, code, message, hint, error.exit_code)
 
 

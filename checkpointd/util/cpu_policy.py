@@ -127,7 +127,7 @@ def _without(mask: str, bits: int) -> str:
 
 
 def _masks_of(config: str) -> dict[Register, str]:
-    """Return the valid masks in libxl's JSON, which may come from another host."""
+    """Return the CPUID masks in `config`, libxl's JSON, by register. It is untrusted, so invalid ones are omitted."""
     masks: dict[Register, str] = {}
     with suppress(ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
         policy = json.loads(config)["b_info"]["cpuid"]

@@ -45,7 +45,7 @@ _Settings: TypeAlias = Annotated[
 @serializable
 @dataclass(frozen=True, slots=True)
 class DiskLineage:
-    """Which disks a guest has and has had, by their names (ha/ownership.py)."""
+    """The disk ID of each attached disk of a guest, and the last generation of each removed one (ha/ownership.py)."""
 
     # The disk ID of each attached disk.
     attached: Annotated[Mapping[DiskName, Identifier], Length(0, DISK_NAMES_MAX)] = field(default_factory=dict)
@@ -107,9 +107,7 @@ class HostIdentity:
 
 
 def same_host(one: HostIdentity, other: HostIdentity) -> bool:
-    """Return whether both identify the same process. `control` is ignored, because it changes when the guest
-    reboots.
-    """
+    """Return whether both identify the same process. Their `control` is ignored: a guest's reboot changes it."""
     return (one.boot_id, one.pid, one.start_time) == (other.boot_id, other.pid, other.start_time)
 
 
@@ -182,7 +180,7 @@ class DomainInfo:
 
     @property
     def emulator(self) -> str | None:
-        """The version of the guest's QEMU, from Hypervisor.with_requirements(). "": unknown; None: none is required."""
+        """The QEMU version that a restore of the guest must be compatible with. "": unknown; None: none is required."""
         return str(self.config["emulator"]) if "emulator" in self.config else None
 
     @property

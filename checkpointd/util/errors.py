@@ -216,7 +216,7 @@ BY_CODE: Final[dict[str, type[CheckpointdError]]] = {
 
 
 def cluster_install_hint(package: str) -> str:
-    """Return how to install a module of the extra `cluster`. A virtual environment does not use Debian's `package`."""
+    """Return a hint on how to install a cluster dependency: Debian's `package`, or with pip in a virtualenv."""
     if sys.prefix == sys.base_prefix:
         return f"Run `apt install {package}`."
     return f"In checkpointd's source directory, run `{shlex.quote(sys.prefix)}/bin/pip install '.[cluster]'`."

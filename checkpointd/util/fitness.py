@@ -96,12 +96,12 @@ class Fitness:
 
     @property
     def ok(self) -> bool:
-        """Whether there is positive evidence about every resource."""
+        """Whether every resource that the guest needs is known to work."""
         return self.storage.ok and self.state_directory.ok and self.client_network.ok and self.device_model.ok
 
     @property
     def fault(self) -> Fault | None:
-        """The first resource that has failed."""
+        """The first resource that has failed, with its problem; None: none has failed."""
         if self.ok:
             return None  # the usual case
         resources = self.by_resource().items()
@@ -109,12 +109,12 @@ class Fitness:
 
     @property
     def failure(self) -> Problem | None:
-        """The problem of the first resource that has failed."""
+        """The problem of the first resource that has failed; None: none has failed."""
         return fault.problem if (fault := self.fault) else None
 
     @property
     def unknown(self) -> tuple[Resource, ...]:
-        """The resources without evidence."""
+        """The resources that are known neither to work nor to have failed."""
         return tuple(name for name, each in self.by_resource().items() if each.condition is Condition.UNKNOWN)
 
 

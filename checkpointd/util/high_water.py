@@ -12,7 +12,8 @@ from checkpointd.util.fs import open_fd
 
 
 class HighWaterMark(NamedTuple):
-    """A file with the highest sequence number that a state file has reached. A lower number there shows a rollback.
+    """A file with the highest sequence number that a state file has reached. A state file with a lower number was
+    rolled back.
 
     The mark is written after the state file is durable. It need not be synced, because a mark that is too low or
     damaged never invalidates the state file.
@@ -21,7 +22,7 @@ class HighWaterMark(NamedTuple):
     path: Path
 
     def read(self, name: str) -> int:
-        """Return the mark of the sequence with this name; 0: there is none."""
+        """Return the number that write() has stored; 0: it was stored for another `name`, or there is none."""
         stored, number = self.last()
         return number if stored == name else 0
 
@@ -35,7 +36,10 @@ class HighWaterMark(NamedTuple):
         return "", 0
 
     def write(self, name: str, number: int, *, durable: bool = False) -> None:
-        """Replace the mark in place, so that its file can also serve as a lock. Ignores I/O errors."""
+        """Store `number` for the sequence `name`, and sync it if `durable`. Ignores I/O errors.
+
+        The file is overwritten in place, so that it can also serve as a lock.
+        """
         with suppress(OSError), open_fd(self.path, os.O_WRONLY | os.O_CREAT) as fd:
             os.write(fd, _line(name, number))
             if durable:

@@ -24,8 +24,7 @@ class EventSink(Protocol[Event_contra]):
 class JobQueue(Generic[Event_contra]):
     """Runs jobs in order on a JobThread, and queues the events that they return.
 
-    An exception takes the place of its job's event. Later jobs are then skipped, because they may depend on the failed
-    one: a commit would complete a torn image.
+    If a job raises, its exception is queued instead. All later jobs are then skipped, because they may depend on it.
     """
 
     def __init__(self, thread: JobThread, events: EventSink[Event_contra]) -> None:

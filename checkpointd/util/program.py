@@ -43,7 +43,7 @@ class Outcome:
     unkillable_pid: int | None = None  # it has not exited after SIGKILL
 
     def failure(self, timeout: float) -> str:
-        """Describe the failure as the predicate of a sentence. `timeout`: the limit that applied, in seconds."""
+        """Return how the program has failed, such as "timed out after 5 s". `timeout`: its time limit, in seconds."""
         if self.code is not None:
             return f"failed (exit code {self.code})"
         text = f"timed out after {timeout:g} s"
@@ -133,7 +133,7 @@ def _read(output: int) -> bytes:
 
 
 def _disarm_watchdog(process: subprocess.Popen[bytes]) -> None:
-    """End the WATCHDOG of a successful program, so that the program's background processes survive."""
+    """End the process that would kill a successful program's group once this daemon dies, so its children survive."""
     assert process.stdin is not None, "it is a pipe"
     with contextlib.suppress(BrokenPipeError), process.stdin as watchdog:
         watchdog.write(b"\n")

@@ -58,9 +58,10 @@ def _spares_for(path: Path) -> list[Path]:
 
 
 def supply(path: Path) -> Iterator[Path]:
-    """At each iteration, rename a spare file to `path` and yield its old name, so that a write can be retried.
+    """At each iteration, move a spare file to `path` and yield its old name, so that the caller can retry a write to
+    `path` on a full file system.
 
-    Each rename frees the space of the previous file, for content that is larger than one spare file.
+    Each move frees the blocks of the previous one, so that content larger than one spare file eventually fits.
     """
     for spare in _spares_for(path):
         try:

@@ -24,7 +24,7 @@ RETRY_INTERVAL: Final = 10.0  # s until a poll that has raised is repeated; each
 
 
 class JobThread:
-    """Runs jobs in order. The thread is created for the first one. Thread-safe."""
+    """A thread that runs submitted jobs in order. It is created for the first job. Thread-safe."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -61,9 +61,8 @@ class JobThread:
         return result.result(timeout)
 
     def start(self, job: Callable[[], object]) -> bool:
-        """Run `job` in the background, on a thread that then ends.
-
-        Return False if one is running, or none can be created.
+        """Run one `job` on a thread that then ends. Return False, without running it, if this object's thread is still
+        running or cannot be created.
         """
         with self._changed:
             if self.running:
@@ -123,7 +122,7 @@ class Poller:
         *,
         finish: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_error` receives the exceptions, and `finish` follows the last poll. Both are called on the thread."""
+        """`on_error` receives each exception of `poll`, and `finish` follows the last poll. Both run on the thread."""
         self._poll, self._on_error, self._finish = poll, on_error, finish
         self._due = threading.Event()
         self._stopped = False
