@@ -42,7 +42,7 @@ PROMISES = {
     "move guests with their disks": "switchover virtio-switchover drain",
     "stays protected during that copy": "drain",
     "test a failover on an isolated copy": "drill virtio-drill",
-    "No overwrite without evidence": "purge modified-volume removed-disk",
+    "overwritten only with evidence": "purge modified-volume removed-disk",
     "releases matching output": "colo colo-failover",
     "two copies in different rooms": "zones",
     "for mail": "zones",
