@@ -20,7 +20,7 @@ _READER: Final = ("grep", "--recursive", "--count", "--devices=read", "--include
 
 
 def require_responsive(state_dir: Path) -> None:
-    """Raise StateError if reading the state directory takes longer than READ_TIMEOUT. A read that fails is ignored."""
+    """Raise StateError if reading the state directory takes over READ_TIMEOUT seconds. A failed read is ignored."""
     timeout = READ_TIMEOUT * tolerant_timeout_factor()
     null = subprocess.DEVNULL  # an abandoned child must not keep the command's pipes open
     try:

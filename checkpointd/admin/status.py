@@ -252,8 +252,8 @@ def _fitness_warnings(guest: GuestSummary) -> Iterator[Problem]:
 
 
 def _expiring(certificates: Mapping[str, int], now: float) -> Iterator[Problem]:
-    """Yield warnings about the certificates that have expired, or will within EXPIRY_WARNING. Those with the same date
-    share one warning, because the certificates of one authority normally expire together.
+    """Yield warnings about the certificates that have expired, or will within EXPIRY_WARNING seconds. Those with the
+    same date share one warning, because the certificates of one authority normally expire together.
     """
     for date in sorted({each for each in certificates.values() if each - now < EXPIRY_WARNING}):
         names = ", ".join(name for name, each in certificates.items() if each == date)

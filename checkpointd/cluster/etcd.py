@@ -138,7 +138,7 @@ def _keys(key: str) -> Clause:
 
 
 def equals(key: str, value: bytes | None) -> Clause:
-    """The condition that `key` has `value`. None: that it does not exist."""
+    """Return the condition that `key` has `value`, or if `value` is None, that `key` does not exist."""
     if value is None:
         return {**_keys(key), "target": "CREATE", "result": "EQUAL", "create_revision": 0}
     return {**_keys(key), "target": "VALUE", "result": "EQUAL", "value": _base64(value)}

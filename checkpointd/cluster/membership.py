@@ -84,7 +84,7 @@ class Membership:
 
     @classmethod
     def require(cls, state_dir: Path) -> Membership:
-        """Like load(), but raises UsageError if this host is in no cluster."""
+        """Return this host's stored membership. Raises UsageError if the host is in no cluster, and StateError."""
         if membership := cls.load(state_dir):
             return membership
         raise UsageError("This host is not a member of a cluster. Run `checkpointd cluster join BUNDLE` first.")

@@ -55,14 +55,15 @@ def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | 
 
 def obstacle_after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
     """Return why the host `survivor` could not write to etcd after the loss of the host `lost`, with its etcd members
-    and any routes through it, and the remedy; None if it could. Both hosts must list the same members.
+    and any routes through it, and the remedy; None if `survivor` could still write. Both hosts must list the same
+    members.
     """
     return _after_loss(lost, survivor) or _after_loss_of_routes(lost, survivor)
 
 
 def _after_loss_of_routes(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
     """Return why `survivor` could not write to etcd once it also loses the connections for which `lost` is a proxy or a
-    router, and the remedy; None: it could.
+    router, and the remedy. None: `survivor` could still write.
     """
     gone = set(lost.addresses).difference(survivor.addresses)  # one that both have is private to each
 

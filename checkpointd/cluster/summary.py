@@ -149,7 +149,7 @@ class GuestSummary:
 
     @property
     def remaining_bytes(self) -> int | None:
-        """The bytes left to sync to the guest's standby, or else to its learner; None: there is no sync, or unknown."""
+        """The bytes left to sync to the guest's standby, or else to its learner; None if unknown, or without a sync."""
         if self.primary and self.primary.sync:
             return self.primary.sync.remaining_bytes
         return self.learner.remaining_bytes if self.learner else None

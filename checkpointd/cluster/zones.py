@@ -18,7 +18,9 @@ from checkpointd.util.problem import Problem
 
 
 def shared_zone_problem(state: ClusterState, guest: str, owner: Host, standby: Host) -> Problem | None:
-    """Return why the loss of one zone may take both copies of a guest; None: it cannot, or there are no zones."""
+    """Return why the loss of one zone may take both copies of a guest; None: the hosts are in different zones, or the
+    cluster has no zones.
+    """
     if not state.has_zones or owner.is_apart_from(standby):
         return None
     if unknown := next((host for host in (owner, standby) if not host.zone), None):
@@ -52,7 +54,7 @@ def zone_quorum_problem(
 def _obstacle(
     zone: str, host: Host, state: ClusterState, reports: Mapping[HostId, HostReport]
 ) -> tuple[str, str] | None:
-    """Return why `host` could not write to etcd without a zone, and the remedy; None: it could."""
+    """Return why `host` could not write to etcd after the loss of `zone`, and the remedy, or else None."""
     survivor = HostMembers.of(host.name, reports[host.id])
     if not survivor.members:
         return f"{host.name} has no current list of the members.", "If this lasts, check its agent and its network."

@@ -40,7 +40,7 @@ def store_exit(run_dir: Path, uuid: str, problem: Problem) -> None:
 
 
 def last_exit(run_dir: Path, uuid: str) -> Failure | None:
-    """Return why the guest's primary has last exited, as store_exit() has recorded it. None: no complete record."""
+    """Return why the guest's primary has last exited, as store_exit() has recorded it; None without a valid record."""
     return codec.load_if_valid(Failure, _file(run_dir, uuid))
 
 

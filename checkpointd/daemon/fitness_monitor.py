@@ -59,7 +59,7 @@ class Probe:
         self._poller.start()
 
     def close(self) -> None:
-        """Start no further test. One that is running is abandoned after CLOSE_TIMEOUT, or at once if it has hung."""
+        """Start no further test. A running one is abandoned after CLOSE_TIMEOUT seconds, or at once if it has hung."""
         self._poller.stop(CLOSE_TIMEOUT if (self._running_ns or 0) < DEADLINE_NS else 0)
 
     def evidence(self) -> Evidence:

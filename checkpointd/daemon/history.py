@@ -123,7 +123,7 @@ class HistoryWriter(Closing):
                 self._queue.put_nowait(change)
 
     def close(self) -> None:
-        """Flush the queue within CLOSE_TIMEOUT, and stop the thread."""
+        """Flush the queue within CLOSE_TIMEOUT seconds, and stop the thread."""
         with suppress(queue.Full):
             self._queue.put_nowait(None)
         self._thread.join(CLOSE_TIMEOUT)
@@ -153,9 +153,9 @@ def add_command(state_dir: Path, event: StateChange) -> str:
     For readers, the event replaces an earlier one with the same time. Nothing is written unless `state_dir` exists and
     belongs to this user, because the daemons must be able to read the file.
 
-    A child process writes, and the wait for it ends after CLOSE_TIMEOUT: `recover` and `switchover` are needed when the
-    file system hangs, and a blocked thread would keep them from exiting. The fork is safe although the command may have
-    threads: the child only encodes and writes, so it needs none of their locks.
+    A child process writes, and the wait for it ends after CLOSE_TIMEOUT seconds: `recover` and `switchover` are needed
+    when the file system hangs, and a blocked thread would keep them from exiting. The fork is safe although the command
+    may have threads: the child only encodes and writes, so it needs none of their locks.
     """
     reader, writer = os.pipe()
     with open(reader, "rb", buffering=0) as reply:

@@ -70,7 +70,9 @@ def _copy(file: Path | None, state_dir: Path) -> Path:
 
 
 def store(file: Path | None, text: str, state_dir: Path) -> None:
-    """Store a result of read_valid() as the last valid copy of the configuration `file`. Raises StateError."""
+    """Store `text`, which read_valid() has validated, as the last valid copy of the configuration `file`. Raises
+    StateError.
+    """
     if _named(file) == Path(os.devnull):
         return
     # The daemons that an agent starts have its `state_dir` as their default.
@@ -138,14 +140,16 @@ def _directory(variable: str, key: str, file: Path | None) -> Path | None:
 
 def state_dir(file: Path | None = None) -> Path:
     """Return the directory of keys and records: $CHECKPOINTD_STATE_DIR, or state-dir of the configuration `file` (by
-    default config_file()), or default_state_dir(). Raises UsageError like configured().
+    default config_file()), or default_state_dir(). Raises UsageError if that file cannot be read or parsed, and has no
+    valid copy.
     """
     return _directory(paths.STATE_VARIABLE, "state-dir", file) or paths.default_state_dir()
 
 
 def run_dir(file: Path | None = None) -> Path:
     """Return the directory of sockets and of the list of daemons: $CHECKPOINTD_RUN_DIR, or run-dir of the configuration
-    `file` (by default config_file()), or default_run_dir(). Raises UsageError like configured().
+    `file` (by default config_file()), or default_run_dir(). Raises UsageError if that file cannot be read or parsed,
+    and has no valid copy.
     """
     return _directory(paths.RUN_VARIABLE, "run-dir", file) or paths.default_run_dir()
 

@@ -99,7 +99,7 @@ class LogWriter(QueueHandler):
             data = data[os.write(self._descriptor, data) :]
 
     def close(self) -> None:
-        """Flush the queue within CLOSE_TIMEOUT, and stop the thread. Idempotent."""
+        """Flush the queue within CLOSE_TIMEOUT seconds, and stop the thread. Idempotent."""
         if not self._closing.is_set():
             self._closing.set()
             with suppress(queue.Full):  # with a full queue, the thread needs no wake-up

@@ -80,7 +80,7 @@ class StatusSnapshot(Generic[Status]):
 
 
 def is_protected(state: RoleState) -> bool | None:
-    """Return whether a guest in this state is protected; None: it is not expected to be."""
+    """Return whether a guest in this state is protected; None: no protection is expected in this state."""
     return None if state in NOT_EXPECTED else GUEST_STATES[state] is GuestState.PROTECTED
 
 
@@ -108,7 +108,9 @@ class ProtectionTimer:
         self._replication_since: float | None = None  # the last snapshot's protection_since
 
     def observe(self, snapshot: StatusSnapshot[Status]) -> tuple[bool | None, float]:
-        """Return whether the guest is protected, and since which Unix time. None: it is not expected to be."""
+        """Return whether the guest is protected, and since which Unix time. The first value is None if no protection is
+        expected in the guest's state.
+        """
         replicating = is_protected(snapshot.status.state)
         protected = replicating and not snapshot.status.fault
         with self._lock:

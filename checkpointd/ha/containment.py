@@ -128,7 +128,9 @@ def compare(
 def prove(
     record: Ownership, volumes: Sequence[VolumeProbe], source: Lineage, content: Mapping[str, ContentReport]
 ) -> LossProof | Comparison:
-    """Return the proof that `volumes` may be destroyed, or the result of compare() if they are not contained."""
+    """Return the proof that `volumes` may be destroyed, because the copy `source` contains them. Otherwise return the
+    Comparison with the reason why they are not known to be contained.
+    """
     comparison = compare(record, volumes, source, content)
     return comparison if comparison.reason else LossProof({each.path: each.identity for each in volumes})
 
@@ -244,7 +246,7 @@ def _is_unwritten(reading: Reading, report: ContentReport, evidence: VolumeEvide
 
 
 def ancestry(ours: tuple[str, ...], theirs: tuple[str, ...]) -> Reason | None:
-    """Return why one list of generations is not an ancestor of another; None: it is one, or they are equal."""
+    """Return why the list of generations `ours` is neither an ancestor of `theirs` nor equal to it, or else None."""
     if ours and ours[-1] in theirs:
         return None
     if theirs and theirs[-1] in ours:
@@ -261,9 +263,10 @@ def is_ahead(position: EpochId | None, boots: Iterable[EpochId]) -> bool:
 
 
 def compare_memory(ours: Lineage, source: Lineage) -> Reason | None:
-    """Return why the copy `source` does not contain `ours`, a replica of memory or a running guest; None: it does.
+    """Return why the copy `source` does not contain `ours`, a replica of memory or a running guest.
 
-    If both name the same domain, it does whatever their generations are: a domain contains all of its checkpoints.
+    Returns None if `ours` is contained. That is always so if both name the same domain, whatever their generations are,
+    because a domain contains all of its checkpoints.
     """
     if ours.domain and ours.domain == source.domain:
         return None

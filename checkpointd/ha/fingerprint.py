@@ -45,7 +45,7 @@ class Fingerprint:
         return cls(system_uuid, tuple(sorted(macs)), str(state_dir.resolve()))
 
     def difference(self, present: Fingerprint) -> str | None:
-        """Return why the fingerprint `present` is another host's, as a clause for a message; None: it is not."""
+        """Return why the fingerprint `present` is another host's, as a clause for a message, or else None."""
         if self.system_uuid and present.system_uuid and self.system_uuid != present.system_uuid:
             return "the system UUID differs"
         same_board = self.system_uuid == present.system_uuid and self.system_uuid not in ("", *_PLACEHOLDER_UUIDS)

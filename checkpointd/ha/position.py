@@ -57,7 +57,7 @@ class PositionWriter:
     def synced(self, epoch: int, now: int) -> None:
         """Advance the position to `epoch`, which the standby has reported on its volumes (HeartbeatAck.synced_epoch).
 
-        At most one epoch per INTERVAL is stored and the others are ignored, so call this regularly.
+        At most one epoch per INTERVAL ns is stored and the others are ignored, so call this regularly.
         """
         if epoch > self._epoch and now >= self._due:
             self._due = now + INTERVAL

@@ -314,7 +314,7 @@ class SparseDisks(Request[dict[str, int]]):
 
 @dataclass(frozen=True)
 class PrepareStandby(Request[Problem | None]):
-    """Check that the host can be the guest's standby, and create its volumes. Return the obstacle; None: it can."""
+    """Check that the host can be the guest's standby, and create its volumes. Return the obstacle, or None."""
 
     spec: GuestSpec
     owner: Host

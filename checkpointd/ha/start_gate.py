@@ -142,8 +142,8 @@ def admit(
 def second_domain(uuid: str, domid: int | None) -> OwnershipError:
     """Return the error that refuses to start a guest which already has a domain on this host.
 
-    `domid`: that domain's; None: it is starting or ending. The ownership record can describe only one domain, and the
-    secondary does not object to a second one until the first has a session.
+    `domid`: the ID of the existing domain; None while that domain is starting or ending. The ownership record can
+    describe only one domain, and the secondary does not object to a second one until the first has a session.
     """
     domain = "a domain" if domid is None else f"domain {domid}"
     return OwnershipError(
@@ -199,8 +199,9 @@ def wait(
     *,
     run_dir: Path | None = None,
 ) -> None:
-    """Wait until the start gate would admit a rebooting guest, or until `stopped` returns True. After REBOOT_TIMEOUT,
-    `report` gets the reason for the wait. Raises OwnershipError for a refusal that needs an operator, and StateError.
+    """Wait until the start gate would admit a rebooting guest, or until `stopped` returns True. After REBOOT_TIMEOUT
+    seconds, `report` gets the reason for the wait. Raises OwnershipError for a refusal that needs an operator, and
+    StateError.
     """
     report_at, reported = time.monotonic() + REBOOT_TIMEOUT, None
     while not stopped() and (refusal := check(records, records.load(uuid), StartAttempt(""), run_dir)):

@@ -198,7 +198,7 @@ def _volume_option(record: Ownership, probe: VolumeProbe) -> str:
 
 
 def removed_disk_refusal(record: Ownership, probe: VolumeProbe, host: str = "this host") -> Problem | None:
-    """Return why a volume may not take the place of a removed disk; None: it may, or it takes the place of none.
+    """Return why a volume may not take the place of a removed disk; None: it may, or it replaces no such disk.
     `host`: the name of this host in the text.
     """
     if not (displaced := displaced_disks(record, probe)):

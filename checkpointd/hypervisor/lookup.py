@@ -42,7 +42,9 @@ def locate(
 
 
 def locate_guest(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainKey:
-    """Return the domain ID or the UUID of the guest that a primary's options select. Raises as locate() does."""
+    """Return the domain ID or the UUID of the guest that a primary's options select. Raises NoSuchDomainError, or
+    UsageError if the guest's name is ambiguous.
+    """
     if options.guest is None:
         return DomainKey(options.domid, options.uuid)
     return locate(options.guest, hypervisor.domains, lambda: hypervisor.records(options.state_dir).records())

@@ -69,7 +69,7 @@ class CpuPolicy:
 
     @classmethod
     def parse(cls, text: str) -> CpuPolicy:
-        """Return the policy for a result of str(), or an empty one for any other text."""
+        """Parse a policy's text form, groups of hexadecimal words from str(). Any other text gives an empty policy."""
         with suppress(ValueError):
             groups = (tuple(int(word, 16) for word in re.findall("[0-9a-f]{1,16}", each)) for each in text.split("/"))
             features, leaves, native, (vendor, arch_caps, model, address_bits) = groups

@@ -14,7 +14,7 @@ from checkpointd.util.domain_info import DomainInfo
 class Edit:
     """The change that an operator requests: a new xl file for a Xen guest, or settings of an embedded one.
 
-    None: not given.
+    A field is None if the operator has not specified it.
     """
 
     xl_config: str | None = None  # the content of the file, in the format of xl.cfg(5)

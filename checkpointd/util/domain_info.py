@@ -212,7 +212,7 @@ class DomainInfo:
 
     @property
     def p2m_problem(self) -> Problem | None:
-        """The problem of a guest whose p2m is too large to allocate bitmaps and images for; None: it is not.
+        """The problem if the guest's p2m is too large to allocate bitmaps and images for, and otherwise None.
 
         A guest can map a page at any frame number with one hypercall (XENMEM_add_to_physmap), and Xen never lowers the
         highest frame number again. Check this before anything is sized by `nr_pfns`.

@@ -64,7 +64,8 @@ def run_program(
     """Run `command` for at most `timeout` seconds, or until `cancelled` returns True. `environment` is added to that of
     this process. Unless the exit code is 0, its whole process group is killed. Raises OSError if it cannot be started.
 
-    `throttled`: read its output only once per POLL_INTERVAL, so that a flood of it costs this process no CPU time.
+    `throttled`: read its output only once per POLL_INTERVAL seconds, so that a flood of it costs this process no CPU
+    time.
     """
     for earlier in list(_unkillable):
         if earlier.poll() is not None:

@@ -25,7 +25,7 @@ LOG_INTERVAL: Final = 60.0  # s
 
 
 def source_of(text: str) -> str | None:
-    """Return an IP address in its canonical form, without a scope or the IPv4 mapping. None: it is a name."""
+    """Return an IP address in its canonical form, without a scope or the IPv4 mapping. None if `text` is not one."""
     try:
         return str(ipaddress.ip_address(text.partition("%")[0].removeprefix("::ffff:")))
     except ValueError:

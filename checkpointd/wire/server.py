@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 
 class SendResult(Enum):
-    """The result of ReplicationServer.send() and send_bulk()."""
+    """Whether ReplicationServer.send() or send_bulk() has queued a message for the peer, or why it has not."""
 
     QUEUED = auto()
     FULL = auto()  # the peer is not reading; retry on a later tick

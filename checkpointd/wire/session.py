@@ -187,7 +187,7 @@ class ControlSession:
             self._heartbeat_at = again
 
     def wait_ns(self, now: int) -> int | None:
-        """Return the time until the next message is due; None: none is, until there is a connection and a session."""
+        """Return the ns until the next message is due; None without a connection or a session, or after a refusal."""
         if not self._connected or self._hello is None or self._refused:
             return None
         due = self._heartbeat_at if self._hello_at is None else min(self._heartbeat_at, self._hello_at)

@@ -248,7 +248,7 @@ class TcpBytes(NamedTuple):
 
 
 def tcp_bytes(fd: int) -> TcpBytes | None:
-    """Return the counters of a connection that libzmq owns. None: it has closed `fd`."""
+    """Return the counters of a connection that libzmq owns. None: libzmq has closed `fd`."""
     with suppress(OSError, ValueError, struct.error):
         borrowed = os_socket.socket(os_socket.AF_INET, os_socket.SOCK_STREAM, 0, fd)
         try:

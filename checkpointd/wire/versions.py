@@ -79,7 +79,7 @@ def _missing_fields(document: dict[str, Any], kind: str, version: int) -> Iterat
 
 
 def version_of(header: bytes | bytearray | memoryview) -> int | None:
-    """Return the version of a message of any release, given its first part. None: it is not of this protocol."""
+    """Return the protocol version in a message's first part, from any release; None for another protocol's message."""
     if memoryview(header).nbytes < _PREFIX.size:
         return None
     magic, version = _PREFIX.unpack_from(header)

@@ -109,8 +109,8 @@ class Operations(Procedure):
             self._await_options(uuid)
 
     def _await_standbys(self, standby: str | None) -> Survey:
-        """Wait for up to PATIENCE until the host named `standby`, or else two hosts, are ready for replicas, which
-        takes a moment after a join or boot. Return a new survey of the cluster, also after the timeout.
+        """Wait for up to PATIENCE seconds until the host named `standby`, or else two hosts, are ready for replicas,
+        which takes a moment after a join or boot. Return a new survey of the cluster, also after the timeout.
         """
         while True:
             survey = self._begin()
@@ -457,7 +457,7 @@ class Operations(Procedure):
             )
 
     def _is_switching(self, survey: Survey, uuid: str) -> bool:
-        """Return whether a guest is in a handover, a failover or a boot, and has been for less than PATIENCE."""
+        """Return whether a guest is in a handover, failover or boot, and has been for less than PATIENCE seconds."""
         is_switching = survey.guest(uuid).state is GuestState.SWITCHING
         return not self._has_lasted(f"switching {uuid}", is_switching) and is_switching
 
@@ -486,8 +486,8 @@ class Operations(Procedure):
             self._output.progress(f"{guest.name}: {guest.activity}")
 
     def _may_become_protected(self, survey: Survey, uuid: str) -> bool:
-        """Return whether a switchover should wait, for up to PATIENCE, for a guest that has a standby and is not
-        protected. On a busy host, one late checkpoint causes that state for a moment.
+        """Return whether a switchover should wait, for up to PATIENCE seconds, for a guest that has a standby and is
+        not protected. On a busy host, one late checkpoint causes that state for a moment.
         """
         guest = survey.guest(uuid)
         settled = (GuestState.PROTECTED, GuestState.SWITCHING, GuestState.STOPPED)

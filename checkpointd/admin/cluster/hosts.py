@@ -310,7 +310,7 @@ def _entry(request: JoinRequest, name: str, key: str, old: Host | None) -> Host:
 
 
 def _parse_zone(text: str) -> str:
-    """Return a zone in lower case, so that two spellings do not count as two zones. Empty: none."""
+    """Return a zone in lower case, so that two spellings do not count as two zones. "" means no zone."""
     return text and check_name(text, "zone").lower()
 
 

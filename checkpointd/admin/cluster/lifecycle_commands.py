@@ -300,7 +300,7 @@ class Lifecycle(Procedure):
 
     def _is_blocked(self, survey: Survey, uuid: str) -> bool:
         """Return whether to stop waiting for a guest's shutdown or boot, because a problem has prevented it for
-        PATIENCE. A problem that does not prevent it, such as a running guest's missing standby, does not count.
+        PATIENCE seconds. A problem that does not prevent it, such as a running guest's missing standby, does not count.
         """
         owner = survey.state.guests[uuid].record.owner
         host, report = survey.reports.get(owner), survey.report(owner, uuid)

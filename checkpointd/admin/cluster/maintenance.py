@@ -104,7 +104,7 @@ class Maintenance(Operations):
         """Announce this host's reboot, and wait until no running guest depends on the host.
 
         A guest that still runs here afterwards goes down. So no problem ends the wait for it, not even the loss of
-        etcd. Only STALL_LIMIT without progress does.
+        etcd. Only STALL_LIMIT seconds without progress do.
         """
         survey, watch = self._client.survey(), _ProgressWatch()
         if (host := survey.state.hosts.get(self._client.host)) is None:
@@ -241,7 +241,9 @@ class _ProgressWatch:
         self._advanced = time.monotonic()
 
     def has_stalled(self, survey: Survey, pending: Sequence[GuestSummary]) -> bool:
-        """Return whether, for STALL_LIMIT, no guest has left and no copy that the `pending` ones need has advanced."""
+        """Return whether, for STALL_LIMIT seconds, no guest has left and no copy that the `pending` ones need has
+        advanced.
+        """
         # A queued sync waits for those of other guests.
         is_queued = any(each.detail and each.detail.code in ("sync-queued", "move-queued") for each in pending)
         relevant = survey.summary.guests if is_queued else pending

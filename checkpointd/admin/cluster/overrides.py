@@ -124,7 +124,7 @@ def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> 
 
     Returns None if no override is needed, because etcd names this host as the owner, and the guest runs or is starting.
     Raises OwnershipError if an override would not help, or if another host that is alive may have the guest; that can
-    take LIVENESS_TIMEOUT. Raises ClusterError if this host cannot become the owner.
+    take LIVENESS_TIMEOUT seconds. Raises ClusterError if this host cannot become the owner.
     """
     deadline = time.monotonic() + LIVENESS_TIMEOUT * client.factor
     while time.monotonic() < deadline:

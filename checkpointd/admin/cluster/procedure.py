@@ -246,7 +246,7 @@ class Procedure:
 
     def _surveys(self, incomplete: str) -> Iterator[Survey]:
         """Yield a new survey of the cluster at every poll. Raises an error with the text `incomplete` at the command's
-        timeout, or once etcd has been unavailable or frozen for PATIENCE.
+        timeout, or once etcd has been unavailable or frozen for PATIENCE seconds.
         """
         while True:
             if survey := self.poll(incomplete):
@@ -254,8 +254,8 @@ class Procedure:
             self._deadline.sleep(self.interval, f"{incomplete}.")
 
     def poll(self, incomplete: str) -> Survey | None:
-        """Return the current state, or None while etcd is unavailable or frozen. Once that has lasted for PATIENCE,
-        raise a ClusterError that begins with the text `incomplete`.
+        """Return the current state, or None while etcd is unavailable or frozen. Once that has lasted for PATIENCE
+        seconds, raise a ClusterError that begins with the text `incomplete`.
         """
         survey = self._client.survey()
         self._is_frozen = survey.state.frozen is not None
@@ -271,7 +271,7 @@ class Procedure:
 
     def is_stuck(self, survey: Survey, uuid: str) -> bool:
         """Return whether a command should stop waiting for a guest: it has had a problem and made no progress for
-        PATIENCE, or the agents' attempts to protect it keep failing.
+        PATIENCE seconds, or the agents' attempts to protect it keep failing.
         """
         guest = survey.guest(uuid)
         if guest.state is GuestState.PROTECTED:
@@ -290,14 +290,17 @@ class Procedure:
         return self._has_lasted(uuid, has_problem and not guest.is_progressing)
 
     def _stays_unprotected(self, survey: Survey, uuid: str) -> bool:
-        """Return whether to stop waiting for a guest's protection: is_stuck() is true, or for PATIENCE the only
-        obstacle has been that etcd would lose its quorum with the guest's owner or standby.
+        """Return whether to stop waiting for a guest's protection: it has a lasting problem or the attempts keep
+        failing (is_stuck()), or for PATIENCE seconds the only obstacle has been that etcd would lose its quorum with
+        the guest's owner or standby.
         """
         no_spare_quorum = self._has_lasted(f"spare quorum {uuid}", survey.guest(uuid).needs_only_spare_quorum)
         return self.is_stuck(survey, uuid) or no_spare_quorum
 
     def _has_lasted(self, key: str, condition: bool) -> bool:
-        """Return whether `condition` has been true at every call with this key for PATIENCE."""
+        """Record the present value of the `condition` named `key`. Return whether it has been true at every call for at
+        least PATIENCE seconds.
+        """
         now = time.monotonic()
         if not condition:
             self._true_since.pop(key, None)

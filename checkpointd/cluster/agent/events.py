@@ -197,8 +197,8 @@ class EventLog:
         self._learners[uuid] = report
 
     def protection(self, state: ClusterState, uuid: str, engine: EngineReport | None, now_ns: int) -> None:
-        """Add a history event when a guest that still replicates has been unprotected for UNPROTECTED_MIN, and another
-        when it is protected again.
+        """Add a history event when a guest that still replicates has been unprotected for UNPROTECTED_MIN ns, and
+        another when it is protected again.
         """
         if engine is None or engine.state is not EngineState.PROTECTED:
             self._unprotected.pop(uuid, None)

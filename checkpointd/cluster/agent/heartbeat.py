@@ -45,8 +45,8 @@ def is_foreign(value: bytes | None, boot: str) -> bool:
 
 
 class Heartbeat:
-    """Maintains this host's heartbeat in etcd, and detects a clone that holds it. `timeout_factor` multiplies
-    LEASE_TTL.
+    """Maintains this host's heartbeat in etcd, and detects a clone that holds it. `timeout_factor` multiplies the
+    lease's lifetime of LEASE_TTL seconds.
 
     Only keep_alive() is thread-safe. Call the other methods after a read of `store`. Each blocks for up to three
     requests, and the next call retries a failure.

@@ -112,7 +112,7 @@ class _Process:
         self._run_member(membership)
 
     def _wait(self) -> bool:
-        """Wait for a wake-up, at most WAIT. Return False if the agent is to exit."""
+        """Wait for a wake-up, at most WAIT seconds. Return False if the agent is to exit."""
         systemd.notify(systemd.READY)
         if not self._stop.requested:
             select.select([self._wakeups], [], [], WAIT)

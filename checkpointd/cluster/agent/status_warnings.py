@@ -27,7 +27,7 @@ _NICE: Final = ("nice", "-n", "20")  # it would otherwise inherit the priority o
 
 
 def read_warnings(run_dir: Path, state_dir: Path) -> Sequence[str]:
-    """Run `checkpointd status`, and return the distinct codes of its warnings, or FAILED. Blocks for up to TIMEOUT."""
+    """Run `checkpointd status` for up to TIMEOUT seconds, and return its distinct warning codes, or FAILED."""
     command = module_command(
         "checkpointd.cli.main", "status", "--json", f"--run-dir={run_dir}", f"--state-dir={state_dir}"
     )

@@ -249,8 +249,8 @@ class LocalHost:
     # ------------------------------------------------------------ observing
 
     def observe(self, state: ClusterState, poll: requests.AgentPoll) -> HostReport:
-        """Return the report of this host, within about STATUS_TIMEOUT. Raises DaemonError if the run directory is
-        unreadable. `poll` is sent to the secondary.
+        """Return the report of this host, within about STATUS_TIMEOUT seconds. Raises DaemonError if the run directory
+        is unreadable. `poll` is sent to the secondary.
 
         The order of the queries is that in which a change takes effect. A promotion creates the domain before the
         replica ends, and clears `never_ran` before the guest runs; an engine records the end of its domain before it
@@ -789,7 +789,7 @@ class LocalHost:
 
     def _retain_memory(self, uuid: str) -> bool:
         """Pause a stale domain, and have the secondary retain its pages for the next replica. Return whether the domain
-        may be destroyed now; False if the secondary has not finished within RETAIN_WAIT.
+        may be destroyed now; False if the secondary has not finished within RETAIN_WAIT seconds.
         """
         info, deadline = self.hypervisor.guests().get(uuid, _NO_DOMAIN).info, self._now() + RETAIN_WAIT * self._factor
         if info is None:

@@ -65,8 +65,8 @@ class VolumeReports:
         self._guests: dict[str, _Guest] = {}
 
     def observe(self, reports: Mapping[str, GuestReport], now: float) -> dict[str, Mapping[str, VolumeReport]]:
-        """Start the measurements that are due, wait for at most WAIT, and return the latest results by UUID and disk.
-        Guests without a result are omitted. `now` is in seconds.
+        """Start the measurements that are due, wait for at most WAIT seconds, and return the latest results by UUID and
+        disk. Guests without a result are omitted. `now` is in seconds.
         """
         self._guests = {uuid: self._guests.get(uuid) or _Guest() for uuid, each in reports.items() if each.has_volumes}
         queries = {}

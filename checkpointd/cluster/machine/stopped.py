@@ -118,7 +118,7 @@ class StoppedGuest:
         return self._has_waited("standby lost", REBOOT_LIMIT)
 
     def _awaits_reports(self) -> bool:
-        """Return whether to delay choosing a learner, for up to REPLY_LIMIT, because another host is still verifying
+        """Return whether to delay choosing a learner, for up to REPLY_LIMIT ns, because another host is still verifying
         its copy of the guest's disks. An intact copy would make a sync unnecessary.
         """
         holders = (host for host in self._view.peers if self._choice.placement.report(host, self._uuid).has_volumes)

@@ -240,7 +240,7 @@ def read(name: str) -> Table | None:
 
 
 def mirror(name: str) -> MirrorStatus | None:
-    """Return the status of the device's mirror. None: it is no mirror."""
+    """Return the status of the device's mirror. None: the device has no mirror table."""
     row = _row(name, 0)
     if row is None or row.kind != "mirror":
         return None

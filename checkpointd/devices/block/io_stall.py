@@ -48,12 +48,14 @@ def is_waiting(stall: Stall | None) -> bool:
 
 
 def hung(name: str) -> Evidence:
-    """Return the failed Evidence for a volume whose I/O hangs. Its message has no duration, so it stays the same."""
+    """Return the Evidence that the storage has failed, because I/O to the volume `name` hangs. The message omits the
+    measured duration, so that repeated reports of one hang are equal.
+    """
     return Evidence.of(Problem("storage-stalled", f"I/O to {name} has hung for at least {LIMIT:g} s.", HINT))
 
 
 def evidence(stall: Stall | None) -> Evidence:
-    """Return the storage's fitness for a stall: unknown after SLOW seconds, failed after LIMIT, otherwise ok."""
+    """Return the storage's fitness for a stall: unknown after SLOW seconds, failed after LIMIT seconds, else ok."""
     if stall and stall.hung:
         return hung(stall.name)
     if stall and stall.seconds >= SLOW:

@@ -46,7 +46,7 @@ class RegionSet(NamedTuple):
 
     @classmethod
     def unpack(cls, packed: bytes | bytearray | memoryview) -> RegionSet:
-        """Decode the result of pack(), which has PACKED_MIN to PACKED_MAX bytes. The bitmap is cut after its last 1."""
+        """Decode a RESYNC or HOLES payload of PACKED_MIN to PACKED_MAX bytes. The bitmap is cut after its last 1."""
         disk, first = _HEAD.unpack_from(packed)
         bitmap = unpack_bits(bytes(packed[_HEAD.size :]))
         return cls(disk, first, bitmap[: bitmap.rfind(1) + 1])
@@ -81,7 +81,9 @@ def pack_bits(bitmap: bytes) -> bytes:
 
 
 def unpack_bits(packed: bytes) -> bytes:
-    """Expand the result of pack_bits() to one byte for each region. The length of the result is a multiple of 8."""
+    """Expand a bitmap from one bit per region, the lowest first, to one byte. Its new length is a
+    multiple of 8.
+    """
     pieces = []
     for at in range(0, len(packed), WINDOW // 8):
         some = packed[at : at + WINDOW // 8]

@@ -109,7 +109,7 @@ def pool_of(volume: Path) -> Pool:
 
 
 def _thin_volume(volume: Path) -> _ThinVolume | None:
-    """Return the name and pool of a thin volume whose unmapped blocks read as zeros; None: it is not known to be one.
+    """Return the name and pool of `volume` if it is known to be a thin volume whose unmapped blocks read as zeros.
 
     With an external origin, unmapped blocks have the origin's data. In a pool that does not zero new blocks, the first
     write to a block exposes old data in the rest of it.

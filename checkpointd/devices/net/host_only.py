@@ -22,7 +22,7 @@ _ROUTED: Final = Problem(
 
 
 def check(attachments: Sequence[Attachment], interfaces: Mapping[int, Interface] | None = None) -> Problem | None:
-    """Return a warning if a guest's network would not follow it to another host; None: it would.
+    """Return a warning if a guest's network would not follow the guest to another host, and otherwise None.
 
     The warning names all bridges without an uplink, or else reports routed vifs. A missing bridge is not reported. By
     default, `interfaces` are read from the kernel, which raises OSError. May run ovs-vsctl.

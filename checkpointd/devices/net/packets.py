@@ -90,7 +90,7 @@ class Segment(NamedTuple):
 class Purpose(Enum):
     """What a datagram is for, which determines whether the secondary VM must send it too before it is released."""
 
-    DATA = auto()  # both
+    DATA = auto()  # both VMs must send it
     ANNOUNCEMENT = auto()  # an unsolicited claim of an address; the secondary VM sends more of them after a rollback
     MAINTENANCE = auto()  # no client depends on it, and each VM sends it on its own timers
 
@@ -287,7 +287,9 @@ def _parse_link_layer(vlan: bytes, path: bytes, ethertype: bytes, body: bytes) -
 
 
 def _address_request(flow: Hashable, sender: Station, target: Station) -> Datagram:
-    """Return the Datagram for an ARP request or a neighbour solicitation: an announcement, or maintenance traffic."""
+    """Return the Datagram for an ARP request or a neighbour solicitation. A request for the sender's own address is an
+    ANNOUNCEMENT, which the secondary VM must send too. Any other is MAINTENANCE, which is released without a match.
+    """
     if target.address == sender.address:
         return Datagram(flow, (b"",), Purpose.ANNOUNCEMENT, binding=sender)
     if not any(sender.address):  # duplicate address detection, where a reply signals a conflict

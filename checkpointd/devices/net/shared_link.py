@@ -33,7 +33,7 @@ def _problem(code: ProblemCode, cause: str) -> Problem:
 
 
 def sharing(interfaces: Mapping[int, Interface], outgoing: int) -> Problem | None:
-    """Return a problem if guests send on a physical interface that the heartbeats use too; None: they do not. Pure.
+    """Return a problem if guests send on a physical interface that the heartbeats use too, otherwise None. Pure.
 
     `outgoing`: the index of the interface on which the heartbeats leave. The problem names the shared interfaces and
     the guests' vifs.

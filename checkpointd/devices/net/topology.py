@@ -100,7 +100,9 @@ def route_to(address: str) -> int:
 
 
 def next_hop(address: str) -> str:
-    """Return the first router on the way to an IP address, or else that address. Raises OSError like route_to()."""
+    """Return the first router on the way to an IP address, or else that address. Raises OSError, also if there is no
+    route.
+    """
     return str(ip_address(_route(address).get(_RTA_GATEWAY, address)))
 
 

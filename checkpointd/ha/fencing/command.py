@@ -60,7 +60,7 @@ class CommandFence(HostFence):
         return _check_executable("--fence-command", self._command)
 
     def check(self) -> Problem | None:
-        """Run --fence-check. Takes at most CHECK_TIMEOUT, after waiting for the checks of other guests."""
+        """Run --fence-check. Takes at most CHECK_TIMEOUT seconds, after waiting for the checks of other guests."""
         if self._check is None:
             return None
         if problem := _check_executable("--fence-check", self._check):

@@ -51,7 +51,8 @@ class DeviceFence(HostFence):
     def check(self) -> Problem | None:
         """Check that every fence device reports the peer's host as on, and return the problem if not.
 
-        Takes at most CHECK_TIMEOUT, after waiting as long for another guest's check, whose result may be reused.
+        Takes at most CHECK_TIMEOUT seconds, after waiting as long for another guest's check, whose result may be
+        reused.
         """
         now_ns = time.monotonic_ns()
         oldest_ns = max(self._target.alive_ns, now_ns - CHECK_VALID_NS)

@@ -33,7 +33,7 @@ class OldGuest:
     def ahead_ns(self, standby: Standby) -> int:
         """Return for how long the primary's guest is known or assumed to have run after the replica's epoch.
 
-        0: no longer than --engine-restart-timeout, which still allows an automatic failover.
+        Returns 0 if that time is within --engine-restart-timeout, which still allows an automatic failover.
         """
         known_ns = 0 if self._outdated_ns is None else self._ran_until_ns - self._outdated_ns
         # A constant, so that all retries raise the same alarm.

@@ -126,7 +126,9 @@ def finishing(failover_log: FailoverLog, uuid: str) -> Iterator[None]:
 
 
 class EmbeddedIncoming:
-    """The secondary's handle for a waiting host process. start() runs the guest in it; discard() ends it."""
+    """The secondary's handle for a host process that is started in advance, to run an embedded guest after a failover.
+    start() runs the guest in that process, and discard() kills the process.
+    """
 
     def __init__(self, info: DomainInfo, memory_fd: int, namespace: Path, state_dir: Path | None = None) -> None:
         size = os.fstat(memory_fd).st_size
@@ -165,8 +167,9 @@ class EmbeddedIncoming:
         return self._process.poll() is None
 
     def start(self, context: bytes, devices: bytes, populated: bytes, *, term: int = 0) -> DomainInfo:
-        """Start the guest in `term` in the waiting process, and return its description. `context`, `devices` and
-        `populated`: the replica's CPU state, device state and bitmap of populated pages. A failure kills the process.
+        """Start the guest in `term`, in the host process that was started in advance, and return the guest's
+        description. `context`, `devices` and `populated`: the replica's CPU state, device state and bitmap of populated
+        pages. A failure kills the process.
         """
         try:
             if len(populated) != (self._nr_pfns + 63) // 64 * 8:
@@ -186,7 +189,9 @@ class EmbeddedIncoming:
         return codec.decode(DomainInfo, answer["info"])
 
     def discard(self) -> None:
-        """End the waiting process. Idempotent. Does nothing to a guest that was started."""
+        """Kill the host process that was started in advance of a failover, unless start() has succeeded.
+        Idempotent.
+        """
         if self._socket.fileno() < 0:
             return
         self._process.kill()  # it has left no trace, and may still be loading its modules

@@ -552,7 +552,7 @@ class XenHypervisor:
         """Clean up after an earlier engine, which must be dead because this process holds the domain's lock.
 
         Returns the seconds during which the guest may still act on that engine's suspend request. Waits for the suspend
-        for at most LATE_SUSPEND, and not at all if the dead engine's supervisor is still running.
+        for at most LATE_SUSPEND seconds, and not at all if the dead engine's supervisor is still running.
         """
         left = engine_state.load(self._run_dir, domid)
         if left is None:

@@ -165,7 +165,7 @@ def _unstored(info: DomainInfo, text: str) -> conversion.Settings:
 
 
 def _first_sector(config: Mapping[str, Any]) -> bytes:
-    """Return what the guest has last written to the start of its boot disk; b"": that cannot be read."""
+    """Return what the guest has last written to the start of its boot disk; b"" if the disk cannot be read."""
     with suppress(OSError), open_fd((conversion.boot_disk(config) or {}).get("pdev_path", ""), os.O_RDONLY) as fd:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)  # the guest's writes bypass dom0's page cache
         return os.read(fd, dm.SECTOR)

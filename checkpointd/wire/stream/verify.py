@@ -54,7 +54,7 @@ class Shape(StrEnum):
 
 @dataclass(slots=True)
 class VerifyReport:
-    """The result of verify(). `ok`: there is no finding of severity ERROR."""
+    """The formats, counts and findings of a migration stream that verify() has read. `ok`: no finding is an ERROR."""
 
     formats: list[Layer] = field(default_factory=list)  # outermost first
     version: int | None = None  # of libxc

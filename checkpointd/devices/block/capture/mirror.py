@@ -150,7 +150,7 @@ class MirroredDisks:
         return longest(disk.stall() for disk in self._disks)
 
     def io_error(self) -> Problem | None:
-        """Return the problem of a volume that has returned an I/O error; None: none has. Raises HypervisorError.
+        """Return the problem of a volume that has returned an I/O error; None: no volume has. Raises HypervisorError.
 
         This takes no lock, because a table swap waits for the storage.
         """

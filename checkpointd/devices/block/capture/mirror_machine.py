@@ -69,7 +69,8 @@ class MirrorMachine:
     def watch(self, mirror: MirrorStatus | None) -> list[MirrorStep]:
         """Return the steps that start mirroring the disk, so that every write is recorded in the write log.
 
-        Call this when the engine starts to read that log. `mirror`: the table's status; None: it is no mirror.
+        Call this when the engine starts to read that log. `mirror`: the status of the disk's device-mapper table; None:
+        that table is not a mirror.
         """
         if self.state is MirrorState.FAILED:
             return []

@@ -6,9 +6,9 @@ rest, and the next poll decides again.
     observation                                       actions
     a newer supervisor is running                     none; EXIT once the engine is done
     engine done, and no write log or SIGTERM          REMOVE, EXIT
-    mirror failed for DETACH_DELAY                    DETACH, KILL
-    server stopped for STOPPED_TIMEOUT                KILL
-    write log configured, and no server               START, at most once per RESTART_INTERVAL
+    mirror failed for DETACH_DELAY s                  DETACH, KILL
+    server stopped for STOPPED_TIMEOUT s              KILL
+    write log configured, and no server               START, at most once per RESTART_INTERVAL s
     START has failed                                  DETACH; also REMOVE, EXIT once the engine is done
 
 So a supervisor exits only if it has a successor, or if no guest write depends on the NBD server.

@@ -4,8 +4,8 @@
                        └─ NBD device ─ NBD server ─ write log (shared memory) ─ engine
 
 The server outlives engines and supervisors, so the next engine resyncs only the regions that were written in between.
-While there is no server, the kernel queues the guest's writes for nbd_device.DEAD_TIMEOUT. Then the mirror fails, and
-blocks them until it is detached.
+While there is no server, the kernel queues the guest's writes for nbd_device.DEAD_TIMEOUT seconds. Then the mirror
+fails, and blocks them until it is detached.
 
 The processes do not exchange messages. All state is in RUN_DIR/write-log/UUID, so any of them can die at any point:
 

@@ -134,7 +134,8 @@ class Changes(NamedTuple):
     def baseline_for(self, theirs: Baseline) -> Baseline | None:
         """Return the best baseline for a resync with a peer whose baseline is `theirs`.
 
-        That is the baseline with the most clean regions among those that share a sync point with it. None: none does.
+        That is the baseline with the most clean regions among those that share a sync point with `theirs`. Returns None
+        if no baseline shares one.
         """
         shared = [self.baseline(each) for each in self.record.peers if bitmaps.overlap(each.points, theirs.points)]
         if bitmaps.overlap(self.record.points, theirs.points):

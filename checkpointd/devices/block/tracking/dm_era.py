@@ -125,8 +125,8 @@ def volume_below(device: str, table: dm.Table) -> dm.Device:
 def grow(device: str, size: int) -> dm.Device | None:
     """Grow the era device below a guest's device to `size` bytes, and return its number. Raises OSError.
 
-    None: there is none, or its map is too small and tracking has stopped. Put the guest's device directly over the
-    volume then.
+    Returns None if there is no era device, or if its era map is too small, which stops the tracking. The caller must
+    then put the guest's device directly over the volume.
     """
     name = name_of(device)
     table = dm.read(name)

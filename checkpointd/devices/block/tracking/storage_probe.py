@@ -42,7 +42,7 @@ class StorageProbe:
         self._stamp: write_evidence.Stamp | None = None  # at the last test
 
     def test(self) -> Problem | None:
-        """Probe the volume, and return why the guest's I/O to it would fail; None: it works.
+        """Probe the volume, and return why the guest's I/O to it would fail; None: the volume works.
 
         Blocks while the storage does. Raises OSError if the test cannot run.
         """

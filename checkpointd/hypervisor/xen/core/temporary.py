@@ -33,7 +33,7 @@ def new_handle(kind: Kind) -> bytes:
 
 
 def kind_of(handle: bytes) -> Kind | None:
-    """Return the kind of the domain with this handle; None: it is not temporary."""
+    """Return which kind of temporary domain has this handle; None: the domain is not temporary."""
     return next((kind for kind in Kind if handle.startswith(kind.value)), None)
 
 

@@ -100,7 +100,7 @@ def qmp_lines(connection: socket.socket, timeout: float) -> Iterator[bytes]:
 
 def needs_renewal(pid: int) -> bool:
     """Return whether this QEMU has leaked so much of dom0's memory that a switchover should replace it. This becomes
-    true before check_memory() warns. False if QEMU has exited, or is younger than RENEWAL_AGE.
+    true before check_memory() warns. False if QEMU has exited, or is younger than RENEWAL_AGE seconds.
     """
     if not _shortage(pid, RENEWAL_MARGIN) or (started := start_time(pid)) is None:
         return False

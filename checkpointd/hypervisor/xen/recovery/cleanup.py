@@ -341,7 +341,7 @@ def remove_stale_state(run_dir: Path, state: engine_state.SavedEngineState) -> N
 
 def late_suspend_window(pending: float | None) -> float:
     """Return for how many seconds a guest may still obey its dead engine's suspend request; 0: there is no request.
-    `pending`: the result of engine_state.pending_suspend() after the engine died.
+    `pending`: the seconds that the engine had allowed for that request (engine_state.pending_suspend()); None: unknown.
     """
     return 0.0 if pending == 0.0 else max(pending or 0.0, LATE_SUSPEND)
 
@@ -396,11 +396,13 @@ def recover(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
-    """Recover a guest whose engine is dead, and return the steps that were performed.
+    """Undo a dead engine's changes to domain `domid`, such as its suspend and its dirty log, so that the guest
+    continues to run. Return a description of each step that was performed.
 
-    `force`: kill a running engine first. If none runs, resume the guest without evidence that an engine suspended it.
-    `timeout`: the most seconds to wait for the guest to obey a pending suspend request, unless a supervisor waits for
-    it. Raises DomainBusyError and HypervisorError.
+    `force`: kill the engine if it is still running. If no engine is running, resume a suspended guest even without
+    evidence that an engine has suspended it. `timeout`: the most seconds to wait for the guest to obey the dead
+    engine's suspend request, in order to resume the guest. If that engine's supervisor is running, the wait is left to
+    the supervisor. Raises HypervisorError, and DomainBusyError if an engine is running or the domain is locked.
     """
     done, resumes_any = [], force
     state = engine_state.load(run_dir, domid)
@@ -450,7 +452,9 @@ def _lock(run_dir: Path, domid: int, *, force: bool) -> engine_state.DomainLock:
 
 
 def _synthetic_state(domid: int, ops: DomainOps) -> engine_state.SavedEngineState | None:
-    """Make up a dead engine's state for a forced recovery without a state file. None: the domain does not exist."""
+    """Return a substitute for a missing state file, for a forced clean-up. None: the domain
+    does not exist.
+    """
     domain = ops.query(domid)
     return None if domain is None else engine_state.SavedEngineState(domain.uuid, domid, identify())
 

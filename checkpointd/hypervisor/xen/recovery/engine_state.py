@@ -90,7 +90,9 @@ def _write_failed(path: Path, error: OSError) -> str:
 
 
 def load(run_dir: Path, domid: int) -> SavedEngineState | None:
-    """Read the state of a domain; None: there is none. Raises HypervisorError if the file is damaged."""
+    """Read the state file that an engine has stored for a domain; None: there is no such file. Raises HypervisorError
+    if the file is damaged.
+    """
     path = path_of(run_dir, domid)
     try:
         return codec.loads(SavedEngineState, path.read_bytes(), lenient=True)
@@ -139,8 +141,10 @@ class SuspendMarker:
     """
 
     def __init__(self, run_dir: Path, domid: int, late: float = 0.0) -> None:
-        """Create and map the file that marks a pending suspend request of domain `domid`. `late`, its initial value:
-        the seconds for which the guest may still obey a dead engine's request. Raises HypervisorError.
+        """Create and map the file that records whether a request to suspend domain `domid` is pending.
+
+        `late`: the seconds for which the guest may still obey the suspend request of an earlier, dead engine; 0: there
+        is no such request. The file starts with this value, so that the request stays recorded. Raises HypervisorError.
         """
         path = _marker_path(run_dir, domid)
         try:

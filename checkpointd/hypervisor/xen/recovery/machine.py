@@ -457,7 +457,7 @@ class SupervisorMachine:
 
     def _final_message(self, event: SupervisorEvent, now: float) -> list[SupervisorInstruction]:
         """Handle an event while the detached engine's END or INVALIDATE is unanswered. Resends that message for at most
-        FINAL_MESSAGE_TIMEOUT, because a secondary that misses the end of protection would fail over.
+        FINAL_MESSAGE_TIMEOUT seconds, because a secondary that misses the end of protection would fail over.
         """
         assert self._final, "CleanExit without a message leads to DONE"
         match event:

@@ -30,8 +30,8 @@ class UnplugResult(Enum):
 
 
 def describe(result: UnplugResult, guest: str) -> str | None:
-    """Return the operator's message that the output of `guest` (name or UUID) was unblocked, or stays blocked. None: it
-    was not buffered.
+    """Return the operator's message that the output of `guest` (name or UUID) was unblocked, or stays blocked. Returns
+    None if the output was not buffered.
     """
     if result is UnplugResult.BLOCKED:
         return (

@@ -34,7 +34,7 @@ class LocalXenDomains:
     """Implements DomainControl with Xen, xenstored and xl. Each method raises HypervisorError on failure."""
 
     def __init__(self, libs: Any) -> None:
-        """Connect to xenstored. `libs`: the result of lib.open_libs()."""
+        """Connect to xenstored. `libs`: Xen's loaded C libraries, from lib.open_libs()."""
         self._libs = libs
         self._store = Xenstore(libs)
 

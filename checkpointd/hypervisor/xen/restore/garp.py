@@ -59,8 +59,9 @@ def repeat(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Send gratuitous ARP for a guest now and at each offset in REPEAT_AT, as long as it has interfaces. Then continue
-    every RETRY s until CONFIRMATIONS consecutive attempts have succeeded on all interfaces, for at most MAX_DURATION s.
+    """Send gratuitous ARP for a guest now and at each offset in REPEAT_AT (s), as long as it has interfaces. Then
+    continue every RETRY s until CONFIRMATIONS consecutive attempts have succeeded on all interfaces, for at most
+    MAX_DURATION s.
 
     `interfaces` returns the guest's MAC addresses by interface. `send` announces them, and returns those that failed.
     """

@@ -95,7 +95,7 @@ class ScratchDomain:
 
     def wait(self) -> int:
         """Wait until the domain exists, and return its domid. Call this once. Raises HypervisorError, at the latest
-        TIMEOUT after the creation has started.
+        TIMEOUT seconds after the creation has started.
         """
         assert self._shell.stdout is not None, "it is a pipe"
         poll = select.poll()
@@ -112,7 +112,7 @@ class ScratchDomain:
         raise HypervisorError(f"xl has created the scratch domain {self._name}, but Xen lists none with its UUID.")
 
     def close(self, *, wait: bool = False) -> None:
-        """Destroy the domain, even if it is still being created. With `wait`, block until it is gone, up to TIMEOUT."""
+        """Destroy the domain, even if it is still being created. With `wait`, wait up to TIMEOUT seconds for that."""
         for file in (self._shell.stdin, self._shell.stdout, self._files):
             assert file is not None, "both are pipes"
             file.close()

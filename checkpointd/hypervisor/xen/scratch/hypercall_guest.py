@@ -62,7 +62,7 @@ def kernel() -> bytes:
 
 
 def wait_until(condition: Callable[[], object], failure: str) -> None:
-    """Poll `condition`. Raises HypervisorError after TIMEOUT, with a message that starts with `failure`."""
+    """Poll `condition`. Raises HypervisorError after TIMEOUT seconds, with a message that starts with `failure`."""
     deadline = time.monotonic() + TIMEOUT
     while not condition():
         if time.monotonic() > deadline:

@@ -19,7 +19,7 @@ class ContextLoader:
     """Loads a checkpoint's CPU policy, clock and registers into one paused shell. Methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int) -> None:
-        """Read the pfns of the shell's xenstore and console rings. `libs`: the result of open_libs()."""
+        """Read the pfns of the shell's xenstore and console rings. `libs`: Xen's C libraries, from open_libs()."""
         self._libs = libs
         self._domid = domid
         # The pfns that xenstored and xenconsoled have mapped, by HVM parameter. They must not be freed or written.

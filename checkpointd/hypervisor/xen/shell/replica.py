@@ -105,7 +105,7 @@ class ReplicaShell:
 
 
 def _bridge_of(vif: str) -> int | None:
-    """Return the index of the vif's bridge or Open vSwitch datapath; 0: it has none; None: it is down or gone."""
+    """Return the index of the vif's bridge or Open vSwitch datapath, or else 0. None: the vif is down or gone."""
     try:
         with Netlink() as netlink:
             index = tc.index_of(vif)

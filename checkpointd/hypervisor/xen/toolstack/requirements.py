@@ -116,7 +116,8 @@ def attachments(config: str, domid: int | None) -> tuple[Attachment, ...]:
     on this host. Omits a vif in a driver domain, or with a custom script.
     """
     found: list[Attachment] = []
-    with suppress(ValueError, TypeError, AttributeError, RecursionError):  # requirements_of() reports these
+    # permissions.require_allowed() is the check that rejects invalid JSON.
+    with suppress(ValueError, TypeError, AttributeError, RecursionError):
         for number, nic in enumerate(json.loads(config).get("nics", ())):
             vif = "" if domid is None else str(nic.get("ifname") or f"vif{domid}.{nic.get('devid', number)}")
             match None if _driver_domain(nic) else vif_script(nic):
