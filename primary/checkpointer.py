@@ -345,7 +345,7 @@ class Checkpointer:
         """Return whether the device model appears to hang, and so keeps the guest from suspending. Call at each tick.
 
         That is the case if a suspend that depends only on the device model is pending or keeps timing out, and no disk
-        write has followed for io_stall.WAITING.
+        write has followed for io_stall.WAITING seconds.
         """
         fails = self._timed_out_ns is not None and (
             self._suspend_state is SuspendState.PENDING or self._clock() - self._timed_out_ns < io_stall.WAITING * 1e9

@@ -221,7 +221,7 @@ def _await_disks(hypervisor: Hypervisor, old: DomainInfo, stopped: Callable[[], 
     """Wait until all volumes of a domain whose devices have changed can be opened, and return its new description.
 
     The toolstack lists a disk before it has attached the volume. Returns `old` once `stopped` returns True. Raises
-    NoSuchDomainError, and HypervisorError after ATTACH_TIMEOUT.
+    NoSuchDomainError, and HypervisorError after ATTACH_TIMEOUT seconds.
     """
     deadline = time.monotonic() + ATTACH_TIMEOUT
     while not stopped():

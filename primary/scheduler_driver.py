@@ -67,7 +67,9 @@ class SchedulerDriver:
             self._events.watch(fd, partial(self._on_trigger, fd))
 
     def close(self) -> None:
-        """Stop watching the triggers of checkpoints, and stop the exchange with the other primaries. Idempotent."""
+        """Stop watching the descriptors that trigger checkpoints. Also stop the thread that publishes the CPU share of
+        this guest's checkpoints, and reads the shares of the host's other guests, for --max-overhead. Idempotent.
+        """
         for fd in self._triggers:
             self._events.unwatch(fd)
         if self._poller is not None:

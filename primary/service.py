@@ -819,7 +819,7 @@ class PrimaryService:
     def _narrow_change_logs(self) -> None:
         """After the end of protection, clear the regions that the secondary has flushed from the change logs.
 
-        This first waits for up to FLUSH_TIMEOUT until the secondary has flushed the last epochs.
+        This first waits for up to FLUSH_TIMEOUT seconds until the secondary has flushed the last epochs.
         """
         if (disks := self._disk_capture) is None:
             return

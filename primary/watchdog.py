@@ -33,8 +33,8 @@ class Watchdog:
     ) -> None:
         """`limit` returns the allowed seconds without progress. It is called at each poll, because that time varies.
 
-        `write_report` writes the crash report. It runs on a separate thread for at most EXIT_GRACE, so that a hanging
-        disk cannot keep the guest suspended.
+        `write_report` writes the crash report. It runs on a separate thread for at most EXIT_GRACE seconds, so that a
+        hanging disk cannot keep the guest suspended.
         """
         self._limit = limit
         self._progress = progress

@@ -72,7 +72,7 @@ class Command:
 
 class CommandHandler:
     """Handles the control socket's requests for guests, by passing them to the server thread. The public methods are
-    for the control thread. They block, and raise DaemonError after COMMAND_TIMEOUT.
+    for the control thread. They block, and raise DaemonError after COMMAND_TIMEOUT seconds.
     """
 
     def __init__(self, host: Host, guests: GuestTable, drills: DrillDriver, learners: Learners) -> None:
@@ -166,7 +166,7 @@ class CommandHandler:
             self._drop(requests.DropReplica(guest, arbiter, term), DROP_TIMEOUT)
 
     def free_retained_memory(self, guest: str) -> None:
-        """Free the retained memory of `guest`, a UUID, and wait for that for at most DROP_TIMEOUT."""
+        """Free the retained memory of `guest`, a UUID, and wait for that for at most DROP_TIMEOUT seconds."""
         self._retentions.free([guest], DROP_TIMEOUT)
 
     def quiesce(self, guest: str, timeout_ns: int) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Compares the checksums and the holes of disk regions between the two hosts, for the resync and the scrub.
+"""Collects both hosts' checksums of disk regions, and finds their common holes, for the resync and the scrub.
 
 The secondary sends its result first. A background thread then reads the same regions on this host.
 """
@@ -71,7 +71,9 @@ class RegionComparer:
         self._answered: set[int] = set()  # the requests whose regions are being read locally
 
     def compare(self, disk: int, first: int, count: int, callback: Callable[[list[RegionChecksums]], None]) -> None:
-        """Compare up to REGIONS_MAX regions of a disk, and call `callback` with the result."""
+        """Start to compute both hosts' checksums of `count` regions of `disk` (at most REGIONS_MAX), from `first` on.
+        `callback` later receives the two checksums of each region, and has to compare them itself.
+        """
         self._request(RegionsRequest(0, disk, first, count), callback)
 
     def find_holes(self, disk: int, first: int, callback: Callable[[RegionSet], None]) -> None:
@@ -87,7 +89,7 @@ class RegionComparer:
         self._send(request)
 
     def cancel(self) -> None:
-        """Cancel all comparisons. Their late results are ignored."""
+        """Cancel all requests for checksums or holes. Their late results are ignored."""
         self._pending.clear()
         self._answered.clear()
 
@@ -117,7 +119,7 @@ class RegionComparer:
         self._jobs.submit(lambda: LocalChecksums(reply.number, read()))
 
     def on_local(self, result: LocalChecksums) -> None:
-        """Pass the result of a comparison of regions to the callback that requested it, unless it was cancelled."""
+        """Pass the checksums or holes in `result` to the callback of their request, unless that was cancelled."""
         self._answered.discard(result.number)
         if pending := self._pending.pop(result.number, None):
             pending.callback(result.found)

@@ -160,8 +160,9 @@ class ReplicaUnreadable:
 
 @dataclass(frozen=True, slots=True)
 class VolumeFailed:
-    """The guest may have received an I/O error from a volume of this host. No staged part reflects it. Result of
-    CaptureDisks, Precopy or Checkpoint, with nothing staged. The driver also repeats it in every iteration of its loop.
+    """The guest may have received an I/O error from a volume of this host. No checkpoint taken after that error is
+    staged. Result of CaptureDisks, Precopy or Checkpoint, which then stage nothing. The driver also repeats this event
+    in every iteration of its loop.
     """
 
     problem: Problem

@@ -160,7 +160,7 @@ class FlowControl:
         return self._ceiling is None and now >= self._limited_until
 
     def status(self, now: int) -> ThrottleStatus | None:
-        """Return how much the guest was throttled in the last STATUS_NS, and why. None: it was not."""
+        """Return how much the guest was throttled in the last STATUS_NS, and why. None: it was not throttled."""
         since, at_limit = now - STATUS_NS, now < self._limited_until
         current = [] if self._suspended_ns is None else [(self._suspended_ns, now)]
         if not (current or at_limit or (self._suspensions and self._suspensions[-1][1] > since)):
@@ -200,10 +200,11 @@ class FlowControl:
         return max(self.due_at, self._allowed_from) if self._policy.max_throttle else NEVER
 
     def checkpoint_at(self, scheduled: int) -> int:
-        """Return the start time of the next checkpoint: the scheduler's time `scheduled`, adjusted for flow control.
+        """Return the start time of the next checkpoint, given the time `scheduled` that the scheduler has chosen.
 
-        A suspended guest gets one checkpoint at once, and no second one (NEVER), because the device model saves its
-        state when it stops.
+        The checkpoint starts earlier if the backlog exceeds its limit. It may start later just after a throttle, or
+        while a guest without clients has parts in flight. A throttled guest is checkpointed as soon as it is suspended.
+        The result is then NEVER until it is resumed, because the device model saves its state only when it stops.
         """
         if self._suspended_ns is not None:
             return self._suspended_ns if self._run_ns is None else NEVER

@@ -108,7 +108,9 @@ class InFlightParts:
         return None
 
     def delivered(self, epoch: int, part: int, now: int, *, complete: bool = True) -> bool:
-        """Record that a part's transmission has ended, or failed if not `complete`. False: no such part was sent."""
+        """Record that a part's transmission has ended, or failed if not `complete`. Return False if no such part was
+        sent.
+        """
         found = self._sent(epoch, part)
         if found is None:
             return False
@@ -134,7 +136,9 @@ class InFlightParts:
         return head
 
     def resend(self, epoch: int, part: int, ranges: tuple[tuple[int, int], ...] | None, now: int) -> SendPart | None:
-        """Return the instruction to retransmit frames of a part. None: it is being sent, or is not the oldest part."""
+        """Return the instruction to retransmit frames of a part. Returns None if the part is still being sent, or is
+        not the oldest one in flight.
+        """
         head = self._sent(epoch, part)
         if head is None or head is not self.head or not head.delivered:
             return None

@@ -190,7 +190,7 @@ class PrimaryMachine:
 
     @property
     def suspend_problem(self) -> Problem | None:
-        """Why the guest does not suspend for a checkpoint. None: it does, or it only has to flush its disk writes."""
+        """Why the guest does not suspend for a checkpoint. None if it suspends, or is only flushing its disk writes."""
         return self._next.suspend.problem if self.state in REPLICATING and not self._next.is_flushing else None
 
     @property
@@ -819,7 +819,9 @@ class PrimaryMachine:
         return self.flow.waited(self._switchover.waited(reply_ns, self._now), self._now)
 
     def _stall_ns(self, part: InFlightPart | None) -> int:
-        """Return the longer of the ns since `part` awaits its ack, and since replication advanced. 0: no part."""
+        """Return the ns that `part` has awaited its ack, or the ns since replication last advanced if that is more.
+        Returns 0 if `part` is None.
+        """
         return self._now - min(self.flow.progress_ns, part.awaited_ns or self._now) if part else 0
 
     def _check_output_delay(self, waiting_ns: int) -> None:

@@ -314,8 +314,8 @@ class Scheduler:
     def _compensate(self, pause_ns: int, now: int) -> None:
         """Delay the next checkpoint, so that the guest runs for as long as it was just paused.
 
-        That doubles the wait of its clients, so an isolated stall is exempt: a pause above STALL_NS that follows at
-        least twice its length without another such pause.
+        That doubles the wait of its clients, so after an isolated stall the delay is only BASE_INTERVAL ns. A stall is
+        a pause longer than STALL_NS. It is isolated if it began at least 2 * `pause_ns` after the previous stall ended.
         """
         self._run_ns = pause_ns
         if pause_ns > STALL_NS:

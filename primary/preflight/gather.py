@@ -175,7 +175,7 @@ def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, lineage: L
 
 
 def _check_peer_fence(options: PrimaryOptions) -> Problem | None:
-    """Test the fence of the secondary's host, without affecting that host. May take CHECK_TIMEOUT."""
+    """Test the fence of the secondary's host, without affecting that host. May take CHECK_TIMEOUT seconds."""
     address = options.secondary.host
     fence = host_fence(options, FenceTarget(options.uuid or "", options.guest or "", None, address, ""))
     return (fence.precheck() or fence.check()) if fence else no_fence(address)

@@ -101,15 +101,15 @@ class ApplyLag:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the lag exceeds TARGET, so that further writes should wait. A guest without unapplied writes is never
-        behind, whatever the lag of other guests is.
+        """Whether the lag exceeds TARGET seconds, so that further writes should wait. A guest without unapplied writes
+        is never behind, whatever the lag of other guests is.
         """
         return self.cost > 0 and self.seconds > TARGET
 
     @property
     def problem(self) -> Problem | None:
-        """Why a takeover would take too long, or None: the lag exceeds LIMIT, a write or flush of the volumes has been
-        pending for that long, or the journal's flushes are slow.
+        """Why a takeover would take too long, or else None. The causes are that the lag exceeds LIMIT seconds, a write
+        or flush of the volumes has been pending for that long, or the journal's flushes are slow.
         """
         waited = 0.0 if self._started is None else self._clock() - self._progressed
         if self.cost > 0 and max(self.seconds, waited) > LIMIT:
@@ -124,7 +124,7 @@ class ApplyLag:
 
     def must_wait(self, *, final: bool) -> bool:
         """Return whether a part with disk writes has to wait and be retried, because the volumes are behind. A `final`
-        part, the last of its epoch, waits for at most MAX_DELAY.
+        part, the last of its epoch, waits for at most MAX_DELAY seconds.
         """
         now = self._clock()
         since = now if self._delayed_since is None else self._delayed_since

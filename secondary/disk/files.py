@@ -248,7 +248,9 @@ class DirectFile:
             return self._probe.test()
 
     def is_at_path(self) -> bool | None:
-        """Return whether the path still names the open volume; None: it names nothing. Any thread may call this."""
+        """Return whether the path still names the open volume; None: the path is missing or inaccessible. Any thread
+        may call this.
+        """
         try:
             with self._calls.timing(self.name):
                 found = self._path.stat()

@@ -81,8 +81,8 @@ class VolumeMonitor:
         self._due_ns = event.started_ns + INTERVAL_NS
 
     def before_failover(self) -> Problem | None:
-        """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT. Call it in
-        one job at a time, and not on the disks thread.
+        """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT seconds.
+        Call it in one job at a time, and not on the disks thread.
         """
         if not self._disks.are_open:
             return None

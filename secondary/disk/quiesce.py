@@ -46,7 +46,7 @@ def _not_quiesced(problem: Problem) -> StateError:
 
 
 def timed_out() -> StateError:
-    """Return the error with which `disk quiesce` fails if the volumes are not synced within START_TIMEOUT."""
+    """Return the error with which `disk quiesce` fails if the volumes are not synced within START_TIMEOUT seconds."""
     text = f"The current batch was not written within {START_TIMEOUT:g} s."
     return _not_quiesced(Problem("quiesce-timeout", text, "Check the load on this host's storage."))
 

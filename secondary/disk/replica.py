@@ -608,7 +608,9 @@ class GuestDisks:
             return False
 
     def _admit_writes(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool, no_replica: bool) -> None:
-        """Keep the writes of a part in memory, or else in the spool file. Raises as admit() does."""
+        """Keep the writes of a part in memory, or else in the spool file. Raises JournalFullError if the part must be
+        retried later, TooLargeError if it needs a direct resync, and DiskError.
+        """
         if self.apply_lag.must_wait(final=final):
             raise JournalFullError(_TOO_SLOW)
         size = sum(map(len, frames))
@@ -778,8 +780,8 @@ class GuestDisks:
             self.baselines.start_change_logs(self._store, self._paths)
 
     def hand_over(self) -> None:
-        """Mark the volumes as in use by the guest, and close them. Call this immediately before the guest is started,
-        and again if that has failed. Raises StateError.
+        """Mark the volumes as in use by the guest, and close them. Call this immediately before each attempt to start
+        the guest. It may be repeated after an error, and does nothing once it has succeeded. Raises StateError.
         """
         if problem := self.verify():
             raise DiskError(str(problem))

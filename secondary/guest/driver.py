@@ -368,8 +368,8 @@ class GuestDriver:
                 self._monitor.check_switchover(self._hello.info)
 
     def _storage_stalled(self, message: messages.Message) -> ev.StorageStalled | None:
-        """Return StorageStalled if I/O to the guest's storage hangs, or has delayed an ack for io_stall.CLIENT_WAIT. A
-        delayed ack counts only while the owner's storage responds, because the replica may otherwise be the better
+        """Return StorageStalled if I/O to the guest's storage hangs, or has delayed an ack for io_stall.CLIENT_WAIT s.
+        A delayed ack counts only while the owner's storage responds, because the replica may otherwise be the better
         copy.
         """
         stall, since_ns = self._worker.disks.calls.oldest(), self._receiver.waiting_since_ns
@@ -913,7 +913,7 @@ def _code_of(problem: Problem | None) -> str | None:
 
 
 def _opened(session: int, result: ev.SecondaryEvent | messages.ContentRequest | None) -> GuestEvent:
-    """Convert a result of ReplicaWorker.open_disks() to an event: SessionOpened for None, which means success."""
+    """Return the event for the `result` of opening a session's disks and replica. None means success."""
     if isinstance(result, messages.ContentRequest):
         return ReplyReady(session, result)
     return result or ev.SessionOpened(session)

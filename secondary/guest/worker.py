@@ -168,8 +168,12 @@ class ReplicaWorker:
     # ------------------------------------------------------------ jobs
 
     def start_session(self, hello: Hello, address: str, *, has_image: bool = False) -> OpenResult:
-        """Start a session with the primary at `address`, and return the result of open_disks(). The digest key in
-        `hello` applies immediately, but its description of the guest only once no earlier session's epoch is left.
+        """Start a session with the primary at `address`, and open the guest's disks and replica. Return None on
+        success, the event for a failure, or a ContentRequest for the primary, whose reply must be passed to
+        open_disks().
+
+        The digest key in `hello` applies immediately. A replica that has an earlier session's epoch keeps that
+        session's description of the guest until the next commit.
 
         `has_image`: HELLO_ACK reports that this host has pages of the guest. Only then may a new replica start with
         retained memory, because the primary would otherwise not remove the pages that the guest no longer has.

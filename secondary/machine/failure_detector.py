@@ -81,8 +81,8 @@ class FailureDetector:
         return max(0, now_ns - self._credited_ns)
 
     def observed_age(self, now_ns: int) -> int:
-        """Return the time since the peer's last message, like message_age(). If the next tick is overdue, also exclude
-        that delay, during which messages may not have been read.
+        """Return the time since the peer's last message, excluding stalls of this process. If the next tick is overdue,
+        also exclude that delay, during which messages may not have been read.
         """
         return self.message_age(min(now_ns, self._last_tick_ns + self._tick_ns + self._slack_ns))
 

@@ -48,7 +48,7 @@ def has_live_session(machine: MachineState) -> bool:
 
 
 def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
-    """Return why the HELLO is refused, or None if it is not. The problem's code is that of the REFUSED message."""
+    """Return why the HELLO is refused, or None to accept it. The problem's code is that of the REFUSED message."""
     state, replica = machine.state, machine.session.replica_epoch
     term = max(machine.term, hello.stored_term)
     failed_over_in_term = hello.term == machine.term and state in PROMOTED

@@ -301,7 +301,7 @@ class EpochAssembler:
         self._current, self._next = PartBuffer(epoch, number, self._budget), None
 
     def _acked_before(self, epoch: int, part: int) -> Ack | None:
-        """Return the ack of an earlier part again; None: it was not acked, or is too old."""
+        """Return the ack of an earlier part again; None: that part was not acked, or is too old."""
         if epoch == self._current.epoch:
             return Ack(epoch, part, final=False)
         if self._last and epoch == self._last.epoch and part <= self._last.part:
