@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.simulation import bugs
 from tests.support.simulation.cluster import Cluster
-from tests.support.simulation.event_loop import ViolationError
+from tests.support.simulation.event_loop import TICK, ViolationError
 from tests.support.simulation.liveness import Excuse, LivenessOracle, explore
 from tests.support.simulation.pair import Pair
 from tests.support.simulation.schedules import MODES, apply_all
@@ -482,6 +482,25 @@ def test_stored_claim_of_a_pair_that_cannot_be_completed_or_cancelled_is_excused
     world.wait(lambda: world.host("b").store.durable.has_claim)
     commands = "state-dir b dead; power-off b; power-on a; power-on b"
     assert outcome(world, commands) == (Excuse.PENDING_TAKEOVER.name, [])
+
+
+@pytest.mark.parametrize(
+    ("fault", "excuse"), [("power-off a", Excuse.ONE_OF_A_PAIR), ("storage a fails", Excuse.OUTDATED)]
+)
+def test_reboot_between_two_samples_is_a_reason_to_continue_without_the_standby(fault: str, excuse: Excuse) -> None:
+    """The reload makes the engine detect the reboot at once. The guest then boots at its host's next tick."""
+    for phase in range(20):
+        world = Pair()
+        apply_all(world, f"client idle; wait {1 + phase * TICK / 20}")
+        commands = f"guest a reboot; reload initial; until a: guest boots; {fault}"
+        assert outcome(world, commands) == (excuse.name, ["a: guest boots"])
+
+
+@pytest.mark.xfail(raises=ViolationError, reason="The standby does not accept the owner's reboot in place of a fence.")
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_guest_of_a_pair_fails_over_without_a_fence_once_its_owner_has_rebooted(fault: str) -> None:
+    commands = f"fence-of a {fault}; power-off a; wait 5; power-on a"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
 
 
 def test_drained_host_that_the_guest_has_left_need_not_take_it() -> None:

@@ -340,6 +340,8 @@ class Host(ABC):
             return False
         self.domain.end, self.domain, self.rebooting = reason, None, reason is EndReason.REBOOT
         self.world.has_guest_ended = reason is not EndReason.POWEROFF
+        if self.world.has_guest_ended:
+            self.world.guest_ended_ns = self.world.now
         self.on_state_change()
         return True
 

@@ -261,6 +261,8 @@ class LivenessOracle:
         world.after(TICK / 10, self._sample)
         if self._is_disturbed():
             self._disturbed_ns = world.now
+        elif world.guest_ended_ns is not None:  # a reboot can begin and end between two samples
+            self._disturbed_ns = max(self._disturbed_ns, world.guest_ended_ns)
         standbys = [host for host in world.hosts if host.promotable_replica() is not None]
         for host in self._standbys:
             has_taken_over = host.store.durable.is_owner or host.store.durable.has_claim

@@ -31,6 +31,7 @@ class World(EventLoop, ABC):
         self.load = IDLE  # of the guest, on whichever host it runs
         self.client_is_idle = False
         self.has_guest_ended = False  # it has crashed or rebooted by itself, and has not booted since
+        self.guest_ended_ns: int | None = None  # when it last did so
 
     def start(self) -> None:
         """Switch the hosts on, boot the guest on the first one, and wait for protection."""
