@@ -4,7 +4,8 @@ A standby that was rolled back to a snapshot cannot detect that by itself. So th
 last epoch that the standby has reported on its volumes. After a site failure, a standby that is behind leaves the
 guest to the owner. If it has booted the guest alone, the position keeps it from overwriting the owner's copy.
 
-A position only ever adds a refusal, so one that is missing or too low is harmless.
+A position only ever adds a refusal, so one that is missing or too low never keeps a guest down. It only fails to
+expose a rollback.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from checkpointd.util.high_water import HighWaterMark
 INTERVAL: Final = SECOND  # ns between two writes; each flushes the state directory
 
 
-def store_position(host_dir: Path, uuid: str, position: EpochId) -> None:
-    """Replace a guest's position durably. Ignores I/O errors, which the probe of the state directory reports."""
-    _mark(host_dir, uuid).write(str(position.term), position.number, durable=True)
+def store_position(host_dir: Path, uuid: str, position: EpochId) -> bool:
+    """Replace a guest's position durably. Return False after an I/O error, which only the fitness probe reports."""
+    return _mark(host_dir, uuid).write(str(position.term), position.number, durable=True)
 
 
 def load_position(host_dir: Path, record: Ownership) -> EpochId | None:
@@ -48,20 +49,24 @@ class PositionWriter:
     """Stores the owner's position as it advances during one term. Not thread-safe. Times are nanoseconds."""
 
     def __init__(
-        self, term: int, store: Callable[[EpochId], None], run: Callable[[Callable[[], None]], object]
+        self, term: int, store: Callable[[EpochId], bool], run: Callable[[Callable[[], None]], object]
     ) -> None:
-        """`store` writes a position. It waits for storage, so `run` must execute calls in order on another thread."""
+        """`store` writes a position, and returns whether it has succeeded. It waits for storage, so `run` must execute
+        calls in order on another thread.
+        """
         self._term, self._store, self._run = term, store, run
         self._epoch = self._due = 0
+        self._has_failed = False  # the last write; set only on the thread of `run`
 
     def synced(self, epoch: int, now: int) -> None:
         """Advance the position to `epoch`, which the standby has reported on its volumes (HeartbeatAck.synced_epoch).
 
-        At most one epoch per INTERVAL ns is stored and the others are ignored, so call this regularly.
+        At most one epoch per INTERVAL ns is stored and the others are ignored, so call this regularly. A write that
+        has failed is repeated at that interval, because an idle guest produces no later epoch.
         """
-        if epoch > self._epoch and now >= self._due:
+        if (epoch > self._epoch or self._has_failed) and now >= self._due:
             self._due = now + INTERVAL
-            self._advance(epoch)
+            self._advance(max(epoch, self._epoch))
 
     def unbuffered(self, next_epoch: int) -> None:
         """Store `next_epoch` as the position, because output now leaves without an ack, and so the standby's disks may
@@ -71,4 +76,7 @@ class PositionWriter:
 
     def _advance(self, epoch: int) -> None:
         self._epoch = epoch
-        self._run(partial(self._store, EpochId(self._term, epoch)))
+        self._run(partial(self._write, EpochId(self._term, epoch)))
+
+    def _write(self, position: EpochId) -> None:
+        self._has_failed = not self._store(position)

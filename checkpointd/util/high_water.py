@@ -35,8 +35,8 @@ class HighWaterMark(NamedTuple):
                 return name, int(number)
         return "", 0
 
-    def write(self, name: str, number: int, *, durable: bool = False) -> None:
-        """Store `number` for the sequence `name`, and sync it if `durable`. Ignores I/O errors.
+    def write(self, name: str, number: int, *, durable: bool = False) -> bool:
+        """Store `number` for the sequence `name`, and sync it if `durable`. Return False after an I/O error.
 
         The file is overwritten in place, so that it can also serve as a lock.
         """
@@ -44,6 +44,8 @@ class HighWaterMark(NamedTuple):
             os.write(fd, _line(name, number))
             if durable:
                 os.fdatasync(fd)
+            return True
+        return False
 
 
 def _line(name: str, number: int) -> bytes:

@@ -128,6 +128,46 @@ def test_owner_that_returns_after_the_boot_of_older_disks_is_reported_and_not_ov
     assert world.host("b").survey().guests[0].split_brain is None
 
 
+UNRECORDED = "drain c; storage b slow; state-dir a dead; snapshot b"  # the owner does not yield to a slow standby
+
+
+@pytest.mark.parametrize(
+    "writes",
+    [
+        "wait 6",
+        "wait 6; client idle; wait 2",
+        "wait 6; client idle; wait 2; power-off b; wait 1; quorum lost",
+        "wait 6; state-dir a works; wait 0.1; state-dir a dead; wait 3; client idle; wait 2",
+        "client idle; wait 2; snapshot b; drop Epoch; client active; wait 12",  # the later writes are not replicated
+    ],
+)
+@pytest.mark.parametrize("owner_delay", [0, 30])
+def test_rollback_after_the_repair_of_the_owners_state_directory_is_detected(writes: str, owner_delay: int) -> None:
+    world = Cluster()
+    apply_all(world, f"{UNRECORDED}; {writes}; state-dir a works; wait 3; {ALL_OFF}; deliver Epoch; roll-back b")
+    assert "b: rolled back" in world.history
+    apply_all(world, f"quorum regained; power-on b; power-on c; wait {owner_delay}; power-on a; wait 30")
+    assert world.host("b").survey().guests[0].split_brain if owner_delay else world.host("a").domain
+    apply_all(world, "client active; recover")
+
+
+@pytest.mark.parametrize(
+    ("commands", "is_injected"),
+    [
+        (f"{UNRECORDED}; wait 6", False),
+        (f"{UNRECORDED}; wait 6; state-dir a works", False),
+        (f"{UNRECORDED}; wait 6; power-off a; state-dir a works; wait 3", False),
+        ("storage b slow; snapshot b; wait 3; state-dir a dead; wait 6", True),
+        ("storage b slow; state-dir a full; snapshot b; wait 6", True),
+        ("state-dir c dead; snapshot b; wait 6", True),
+    ],
+)
+def test_rollback_is_injected_only_if_the_owner_could_store_a_position(commands: str, is_injected: bool) -> None:
+    world = Cluster()
+    apply_all(world, f"{commands}; {ALL_OFF}; roll-back b; recover")
+    assert ("b: rolled back" in world.history) == is_injected
+
+
 def test_older_disks_that_have_not_booted_yet_do_not_boot_beside_the_newer_ones() -> None:
     world = Cluster()
     apply_all(world, f"{ROLLED_BACK}; toolstack b fails; power-on b; wait 30; power-on a; wait 5")

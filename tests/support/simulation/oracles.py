@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 OUTAGE_NS = 2 * SECOND  # without a reply; a switchover or a reconnect takes less
 # Without an ack: --ack-timeout, after the transfer of a full arena, and a tick each for the engine and for this check.
 SUSPENSION_NS = round(6.5 * SECOND)
+ROLLBACK_AGE_NS = 2 * SECOND  # of the oldest confirmed write that a rollback undoes; younger ones cannot be detected
 
 Data: TypeAlias = tuple[int, ...]  # the guest's state: the numbers of all writes that it has executed
 
@@ -35,6 +36,9 @@ class Oracles:
         self.last_runner: Host | None = None  # the host that has last started or unpaused the guest
         self.last_reply_ns = 0
         self.reply_ns: list[int] = []  # when each acknowledged write was confirmed
+        # When each host's last ROLLBACK_AGE_NS with power and a writable state directory began.
+        self.recordable_ns: dict[Host, int] = {}
+        self._unwritable_ns: dict[Host, int] = {}  # when it last lacked either
         # What a newer copy had when a rolled-back one was booted. It must stay until an operator discards it.
         self.abandoned: Data | None = None
         self._acknowledged: Data = ()
@@ -52,6 +56,10 @@ class Oracles:
             is_kept = any(host.disk and contains(host.disk, self.abandoned) for host in self._world.hosts)
             require(is_kept, "lost write: the newer copy was overwritten, after an older one has booted")
         for host in self._world.hosts:
+            if not host.powered or host.store.condition == "dead":
+                self._unwritable_ns[host] = self._world.now
+            elif self._world.now - self._unwritable_ns.get(host, 0) >= ROLLBACK_AGE_NS:
+                self.recordable_ns[host] = self._world.now - ROLLBACK_AGE_NS
             if host.engine and host.engine.is_frozen:  # the supervisor's kill of a hung engine is not simulated
                 self.on_progress(host)
             elif host.domain and host.domain.suspended:

@@ -138,6 +138,7 @@ class Engine(Process):
         self.peer_process: Secondary | None = None  # the last one that has accepted a session
         self._peer_fitness = NO_EVIDENCE
         self._standby_ready = False
+        self._synced_epoch = 0  # in the last HEARTBEAT_ACK
         self._suspend_state = SuspendState.RUNNING
         self._record = host.record
         self._hello_due_ns: int | None = 0  # None: it is answered
@@ -160,11 +161,14 @@ class Engine(Process):
             self._send(m.Heartbeat(1, 0, 0, 0, 0, fitness=fitness, ready=ready, storage_responds=responds))
         if self.colo:
             self._send(self.colo.tick())
+        self._position.synced(self._synced_epoch, self.loop.now)
         self._tick_machine()
 
-    def _store_position(self, position: EpochId) -> None:
-        if self._record.standby_may_boot and self.host.store.condition != "dead":
+    def _store_position(self, position: EpochId) -> bool:
+        works = self.host.store.condition != "dead"
+        if self._record.standby_may_boot and works:
             self.host.stored_position = position
+        return works
 
     def _tick_machine(self) -> None:
         waiting_ns = self._waiting_ns
@@ -289,7 +293,7 @@ class Engine(Process):
             case m.HeartbeatAck():
                 self._peer_fitness, self._standby_ready = message.fitness, message.ready
                 self._peer_storage_responds = message.storage_responds
-                self._position.synced(message.synced_epoch, self.loop.now)
+                self._synced_epoch = message.synced_epoch
             case m.HelloAck():
                 same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
                 self._hello, self._hello_due_ns = replace(self._hello, resume=True), None

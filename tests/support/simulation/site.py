@@ -15,11 +15,11 @@ from checkpointd.ha.term import Cause
 from checkpointd.primary.machine import events as e
 from checkpointd.util.errors import StateError
 from tests.support.simulation.event_loop import SECOND, TICK, EventLoop, require
+from tests.support.simulation.oracles import ROLLBACK_AGE_NS
 
 if TYPE_CHECKING:
     from tests.support.simulation.cluster import Cluster, ClusterHost
 
-ROLLBACK_AGE_NS = 2 * SECOND  # of the oldest confirmed write that a rollback undoes; younger ones cannot be detected
 CONTACT_NS = 5 * SECOND  # for which an overridden host stays off after the new owner has reached etcd; two polls
 
 
@@ -108,11 +108,22 @@ def roll_back(host: ClusterHost) -> None:
     undone = oracles.reply_ns[len(saved.members["disk"] or ()) :]
     if undone and undone[0] > oracles.last_reply_ns - ROLLBACK_AGE_NS:
         return
+    owner = next(each for each in world.hosts if each.id == world.etcd.record.owner)
+    if undone and saved.record.term == world.etcd.record.term and not _could_record(owner, undone[0]):
+        return
     host.store.record = host.store.durable = saved.record
     vars(host).update(saved.members)
     host.snapshot = None
     world.publish(f"{host}: rolled back")
     _spawn(world, _watch_rolled_back(host, saved.record.term))
+
+
+def _could_record(owner: ClusterHost, reply_ns: int) -> bool:
+    """Return whether the owner has had a writable state directory for long enough to store a position after a reply.
+
+    If not, all stable storage is as after a run without a rollback, in which the later writes were never confirmed.
+    """
+    return reply_ns <= owner.world.oracles.recordable_ns.get(owner, 0)
 
 
 def _watch_rolled_back(host: ClusterHost, term: int) -> Iterator[None]:

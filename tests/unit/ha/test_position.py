@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -33,12 +34,28 @@ def test_position_is_loaded_until_the_copy_is_discarded_or_replaced(tmp_path: Pa
 
 def test_writer_stores_the_first_report_at_once_and_later_ones_after_the_interval() -> None:
     stored: list[EpochId] = []
-    writer = PositionWriter(3, stored.append, lambda job: job())
+
+    def store(position: EpochId) -> bool:
+        stored.append(position)
+        return True
+
+    writer = PositionWriter(3, store, lambda job: job())
     for epoch, now in ((0, 0), (5, 1), (6, 2), (6, INTERVAL + 1), (6, 9 * INTERVAL)):
         writer.synced(epoch, now)
     writer.unbuffered(9)
     writer.synced(7, 10 * INTERVAL)
     assert stored == [(3, 5), (3, 6), (3, 9)]
+
+
+@pytest.mark.parametrize("unbuffered", [False, True])
+def test_writer_repeats_a_failed_write_without_a_later_epoch(tmp_path: Path, unbuffered: bool) -> None:
+    writer = PositionWriter(3, partial(store_position, tmp_path, WEB), lambda job: job())
+    writer.synced(5, 0)  # the directory is missing
+    if unbuffered:
+        writer.unbuffered(9)
+    (tmp_path / "guests").mkdir()
+    writer.synced(5, INTERVAL)
+    assert load_position(tmp_path, OWNER) == (3, 9 if unbuffered else 5)
 
 
 @pytest.mark.parametrize(
