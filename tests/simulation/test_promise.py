@@ -31,7 +31,6 @@ def test_partial_failures_keep_the_promise(mode: str) -> None:
         ("pair", bugs.report_an_unfit_standby_as_protected, "promise"),
         ("pair", bugs.yield_for_missing_evidence, "needless move"),
         ("pair", bugs.yield_to_an_unfit_standby, "futile move"),
-        ("pair", bugs.forget_the_last_yield, "hold-down"),
         ("cluster", bugs.take_the_present_quorum_for_a_spare_one, "promise"),
     ],
 )
@@ -41,6 +40,21 @@ def test_planted_bug_is_found_by_partial_failures(
     plant(monkeypatch)
     with pytest.raises(ViolationError, match=f"^{violation}:"):
         run_rounds(mode, 300)
+
+
+@pytest.mark.parametrize(
+    ("fault", "repair"), [("storage {} hangs", "storage {} works"), ("state-dir {} dead", "state-dir {} works")]
+)
+def test_planted_bug_of_the_hold_down_is_found_with_a_fault_of_each_host(
+    monkeypatch: pytest.MonkeyPatch, fault: str, repair: str
+) -> None:
+    """Few random rounds have a second yield within the hold-down."""
+    episode = f"{fault}; wait 5; {repair}"
+    faults = f"{episode.format('a', 'a')}; until b: protected by a; {episode.format('b', 'b')}"
+    assert play_round("pair", 0, "owner", faults)[1]["yields"] == 1
+    bugs.forget_the_last_yield(monkeypatch)
+    with pytest.raises(ViolationError, match=r"^hold-down:"):
+        play_round("pair", 0, "owner", faults)
 
 
 @pytest.mark.slow
@@ -60,3 +74,13 @@ def test_planted_bug_of_the_cluster_is_found_with_its_fault(
     plant(monkeypatch)
     with pytest.raises(ViolationError, match=f"^promise: the guest does not survive the loss of its {victim}"):
         play_round("cluster", 0, victim, fault)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("first", ["fails", "hangs"])
+@pytest.mark.parametrize("seconds", [5, 20])
+def test_standby_whose_faulty_storage_then_hangs_gets_no_guest(mode: str, first: str, seconds: int) -> None:
+    no_spare = "uplink c down; " if mode == "cluster" else ""
+    idle = "client idle; wait 1"  # otherwise an ack waits for the journal, and the secondary ends the session
+    faults = f"{no_spare}{idle}; storage b {first}; wait 3; uplink a down; wait {seconds}; storage b hangs"
+    assert play_round(mode, 0, "owner", faults)[1] == {"not protected": 1}

@@ -124,6 +124,7 @@ class Host(ABC):
         self._probed = 0, Fitness()  # when, and with which result
         self.uplink = True  # to the clients
         self.storage, self.storage_since_ns = "works", 0  # of the guest's volume; also "hangs" or "fails"
+        self._previous_storage = "works"  # its condition before that time
         self.is_slow = False  # the storage works, but a takeover would take too long
         self.is_kept_off = False  # an operator has asserted that with --force
         self.undetected_rollbacks: set[Host] = set()  # the hosts whose old copies it had no means to detect
@@ -157,16 +158,26 @@ class Host(ABC):
         fitness = self.fitness
         return fitness if fitness.state_directory.ok else replace(fitness, state_directory=FAILED)
 
+    def set_storage(self, condition: str) -> None:
+        """Change the storage's condition. A repeated fault continues the present one."""
+        if condition != self.storage:
+            self._previous_storage, self.storage, self.storage_since_ns = self.storage, condition, self.world.now
+
+    @property
+    def _last_probe_failed(self) -> bool:
+        """As in the product, a probe that hangs does not replace the result of the previous one."""
+        return (self._previous_storage if self.storage == "hangs" else self.storage) == "fails"
+
     def storage_has_hung_for(self, seconds: float) -> bool:
         return self.storage == "hangs" and self.world.now - self.storage_since_ns >= seconds * SECOND
 
     @property
     def storage_responds(self) -> bool:
         """As late as in the product: the next probe starts within a second, and then counts as waiting."""
-        return self.storage != "fails" and not self.storage_has_hung_for(1 + io_stall.WAITING)
+        return not (self._last_probe_failed or self.storage_has_hung_for(1 + io_stall.WAITING))
 
     def _run_probes(self) -> Fitness:
-        hung = FAILED if self.world.now - self.storage_since_ns >= HANG_NS else UNKNOWN
+        hung = FAILED if self._last_probe_failed or self.storage_has_hung_for(HANG_NS / SECOND) else UNKNOWN
         storage = {"works": OK, "hangs": hung, "fails": FAILED}[self.storage]
         state_directory = {"dead": FAILED, "on-reserve": UNKNOWN}.get(self.store.condition, OK)
         return Fitness(storage, state_directory, OK if self.uplink else FAILED)

@@ -126,7 +126,7 @@ class World(EventLoop, ABC):
             case ["uplink", name, "up" | "down" as condition]:
                 host(name).uplink = condition == "up"
             case ["storage", name, "works" | "hangs" | "fails" as condition]:
-                host(name).storage, host(name).storage_since_ns = condition, self.now
+                host(name).set_storage(condition)
             case ["storage", name, "slow" | "fast" as speed]:
                 host(name).is_slow = speed == "slow"
             case ["toolstack", name, "works" | "fails" as condition]:
