@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, assert_never
@@ -24,6 +24,7 @@ from checkpointd.daemon.sync_queue import SyncQueue
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.fencing.base import Fence
+from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import Lineage, Ownership
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.standby.arbiter import Sender
@@ -379,7 +380,7 @@ class SecondaryService:
         self, peer: Peer, header: Header, request: messages.StartRequest, volumes: Sequence[VolumeProbe]
     ) -> None:
         respond = partial(self._server.send, peer, session=header.session, term=header.term)
-        running = self._runs_other_domain(request.uuid, request.domain)
+        running = self._runs_other_domain(request.uuid, request.domain, ignored=self._domain_handed_to(request))
         try:
             record = self._records.load(request.uuid)
         except StateError as error:
@@ -408,6 +409,17 @@ class SecondaryService:
             jobs.submit(self._clear_conflict, RequestDone(request.uuid, peer, header, reply))
         else:
             respond(reply)
+
+    def _domain_handed_to(self, request: messages.StartRequest) -> str:
+        """Return the identity_of() the domain from which the sender has taken the guest over in a switchover, or "".
+
+        That domain stays paused until the guest runs on the sender's host, so it must not prevent a boot there.
+        """
+        with suppress(StateError):
+            handover = HandoverFile(self._records, self._options.run_dir, request.uuid).load()
+            if handover and handover.applies_to(self._records.load(request.uuid)):
+                return handover.domain if handover.is_superseded_by(request.generations) else ""
+        return ""
 
     def _may_be_up_to_date(self, record: Ownership) -> bool:
         """Return whether a guest without a driver has the up-to-date flag, or may still get it because it is
@@ -509,10 +521,12 @@ class SecondaryService:
             self.on_state(change)
         self._drills.on_state_change(change)
 
-    def _runs_other_domain(self, uuid: str, requester: str = "", *, quiet: bool = False) -> bool | None:
+    def _runs_other_domain(
+        self, uuid: str, requester: str = "", *, quiet: bool = False, ignored: str = ""
+    ) -> bool | None:
         driver = self._guests.drivers.get(uuid)
         promoted = driver is not None and driver.state is SecondaryState.ACTIVE
-        return self._domains.runs_other_domain(uuid, requester, promoted=promoted, quiet=quiet)
+        return self._domains.runs_other_domain(uuid, requester, promoted=promoted, quiet=quiet, ignored=ignored)
 
     @cached_property
     def _is_powering_off(self) -> bool:

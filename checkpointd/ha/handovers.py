@@ -35,6 +35,12 @@ class StoredHandover:
         """
         return (self.domain, self.generations) == (record.domain, record.generations)
 
+    def is_superseded_by(self, generations: tuple[str, ...]) -> bool:
+        """Return whether the copy with these `generations` has taken the guest over. A host that relinquishes the guest
+        restores the handover's generations, so this is false for its copy.
+        """
+        return bool(self.generations) and self.generations[-1] in generations[:-1]
+
 
 class HandoverFile:
     """The last handover of one guest on this host. All methods raise StateError."""

@@ -86,15 +86,17 @@ class LocalDomains:
         except CheckpointdError:
             return False
 
-    def runs_other_domain(self, uuid: str, requester: str, *, promoted: bool, quiet: bool = False) -> bool | None:
+    def runs_other_domain(
+        self, uuid: str, requester: str, *, promoted: bool, quiet: bool = False, ignored: str = ""
+    ) -> bool | None:
         """Return whether the guest runs on this host in a domain other than `requester`, the identity_of() of the
         domain that asks for protection. Return None if the hypervisor cannot be queried now, and log that unless
-        `quiet`. `promoted`: this secondary has started the guest.
+        `quiet`. `promoted`: this secondary has started the guest. `ignored`: a domain that never counts.
 
         On Xen, `requester` itself counts too, because a machine cannot be its own standby.
         """
         try:
-            domains = self._hypervisor.domains()
+            domains = [info for info in self._hypervisor.domains() if identity_of(info) != ignored]
             others = [info for info in domains if info.host.is_machine or identity_of(info) != requester]
             return self._contains(others, uuid, promoted=promoted)
         except CheckpointdError as error:

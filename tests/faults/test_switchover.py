@@ -22,7 +22,7 @@ from tests.support.chaos.switchover_kills import ENGINE, SOURCE, START_FAILS, TA
 from tests.support.harness.clock import ON_REQUEST_NS
 from tests.support.harness.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, expire
-from tests.support.rigs.embedded_hosts import NAME, UUID, two_hosts
+from tests.support.rigs.embedded_hosts import NAME, UUID, assert_refused, two_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -177,6 +177,34 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
         assert "has not run the guest since the switchover" in output
         assert client.incr("n").value == "2"
         assert source.handover is None
+
+
+@pytest.mark.parametrize("forced", [False, True])
+def test_handed_over_domain_prevents_a_boot_on_the_new_owner_only_once_it_is_resumed(
+    tmp_path: Path, forced: bool
+) -> None:
+    with two_hosts(tmp_path) as (source, target):
+        source.boot()
+        secondary = target.start_secondary("secondary.after-start=kill")
+        primary = source.protect(target)
+        send_command(source.entries("primary")[0], requests.Switchover())
+        secondary.wait()
+        target.write("new")
+        target.start_primary(source)  # only at its exit would it remove the port that the start gate queries
+        until(lambda: (peer := target.record.peer) and peer.port, "the stored port")
+        target.power_off()
+        source.start_secondary()
+        if forced:
+            assert primary.stop() == 1
+            source.run("standalone", NAME, "--force")
+            free = f"127.0.0.1:{target.udp_port()}"  # the resumed guest has bound its address again
+            assert_refused(target.try_boot("--listen", free), "The guest runs on the peer")
+            return
+        target.boot()
+        target.start_secondary()
+        assert (primary.wait(), source.domain) == (0, None)
+        target.protect(source)
+        assert target.read() == "new"
 
 
 @pytest.mark.parametrize(

@@ -573,6 +573,26 @@ def test_site_failure_during_a_handover_needs_no_override() -> None:
     assert outcome(Pair(), commands) == ("serves", ["b: guest boots"])
 
 
+@pytest.mark.parametrize("link", ["wait 0", "cut a - b"])
+@pytest.mark.parametrize("loss", ["power-off b; wait 1; power-on b", "xl-destroy b"])
+@pytest.mark.parametrize(
+    "start",
+    [
+        "switchover a; until b: guest resumes from the replica",
+        "uplink a down; until b: guest resumes from the replica; uplink a up",
+        "toolstack b fails; switchover a; until b: owner in term 2; cut a - b; wait 1; toolstack b works; xl-create b",
+    ],
+)
+def test_handed_over_domain_does_not_prevent_a_boot_on_the_new_owner(start: str, loss: str, link: str) -> None:
+    """The new owner's primary stores the former owner's port, so the start gate queries that host from then on."""
+    world = Pair()
+    commands = f"{start}; {link}; kill b secondary; start-primary b; wait 0.3; {loss}; wait 2; recover"
+    with world.reporting(commands):
+        apply_all(world, commands)
+    assert world.host("b").is_protected
+    assert not {"operator: stop-primary a", "operator: xl-destroy a"} & {*world.history}
+
+
 def test_paused_domain_is_not_the_guests_memory_once_the_other_host_has_run_it() -> None:
     commands = "switchover a; until b: guest resumes from the replica; power-off b; wait 1; power-on b"
     assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica", "b: guest boots"])

@@ -104,8 +104,6 @@ class Pair(World):
                     self._do(f"force-failover {host}")
                 elif host.record.volumes and not host.rebooting and host.check_boot() is None:
                     self._do(f"xl-create {host}")
-            elif host.domain.held and other.is_second_boot_refused:
-                self._do(f"stop-primary {host}" if host.engine else f"xl-destroy {host}")
             elif not host.engine and host.primary_due_ns is None:
                 if host.record.conflict:
                     self.publish(f"operator: discard {other}")
@@ -139,13 +137,6 @@ class PairHost(Host):
         if not (self.domain and engine and standby) or engine.machine.switching or self.other.domain:
             return False
         return engine.machine.state is PrimaryState.PROTECTED and standby.machine.state is SecondaryState.STANDBY
-
-    @property
-    def is_second_boot_refused(self) -> bool:
-        """Whether a boot has ended a failed switchover to this host, and the old domain prevents the next boot."""
-        failover = self.record.failover
-        refusal = self.check_boot() if self.powered and not self.domain and failover and failover.booted else None
-        return refusal is not None and refusal.code == "running"
 
     def promotable_replica(self) -> Data | None:
         return self.secondary.acked if self.secondary else None

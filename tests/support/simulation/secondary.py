@@ -123,8 +123,11 @@ class Secondary(Process):
         self.handle(ev.RecordLoaded(self.host.record))
         host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
         disks = compare(host.record, [host.probe], source, {})
+        handover = host.domain.handover if host.domain else None
+        is_stale = handover and handover.applies_to(host.record) and handover.is_superseded_by(source.generations)
+        running = host.domain is not None and not is_stale
         refusal = start_rules.objection(
-            host.record, disks, running=host.domain is not None, replica=replica, arbiter=arbiter, term=term
+            host.record, disks, running=running, replica=replica, arbiter=arbiter, term=term
         )
         if refusal is None:
             self.handle(ev.BootPermitted(Sender(arbiter, key, term)))

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.ownership import (
     Copy,
     FailoverPhase,
@@ -212,6 +213,17 @@ def test_stale_copy_that_may_have_run_is_not_declined_until_discarded() -> None:
     ):
         assert recorded_outcome(record) is HandoverOutcome.PENDING, record
         assert recorded_outcome(record.discarded()) is HandoverOutcome.DECLINED
+
+
+def test_handover_is_superseded_only_by_a_copy_that_has_taken_over() -> None:
+    stored = StoredHandover("domain", ("a", "b"), 1)
+    standby = Ownership(UUID, 1).standing_by("alpha", Lineage(stored.generations), [])
+    claimed = standby.claimed(1, 1, proof="it was handed over", handover=True)
+    won = claimed.adopted(claimed.claim_record())
+    assert stored.is_superseded_by(won.generations)
+    relinquished = won.promotion_cancelled().adopted(won.relinquish_record())
+    for record in (standby, claimed, relinquished, won.with_unrelated_history(), won.restored()):
+        assert not stored.is_superseded_by(record.generations), record
 
 
 def test_handover_after_the_loss_of_the_copy_to_promote_ends_the_replica() -> None:
