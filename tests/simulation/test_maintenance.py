@@ -9,8 +9,8 @@ from itertools import count
 import pytest
 
 from checkpointd.cluster.machine import standby_choice
-from checkpointd.cluster.reports import EngineState
-from tests.support.simulation import bugs, planned_work
+from checkpointd.cluster.reports import EngineState, VolumeReport
+from tests.support.simulation import bugs, maintenance, planned_work
 from tests.support.simulation.event_loop import SECOND, ViolationError
 from tests.support.simulation.maintenance import GIB, HOUR, SCALED, SERVER, Scale, Site
 
@@ -274,6 +274,23 @@ def test_sync_that_is_nearly_complete_is_not_abandoned() -> None:
     site.run(FULL_COPY - 60)
     site.set_faults("b")
     assert site.settle() == ["ac"]
+
+
+@both_scales
+@pytest.mark.parametrize("share", [0, 0.01, 0.3])
+def test_sync_of_a_sparse_disk_is_not_abandoned_for_a_host_that_needs_the_same(
+    monkeypatch: pytest.MonkeyPatch, share: float, scale: Scale
+) -> None:
+    """The engine counts every region that it has to compare, but the estimate for a host only the allocated ones."""
+    monkeypatch.setattr(
+        maintenance,
+        "VolumeReport",
+        lambda allocated, dirty: VolumeReport(allocated=int(share * allocated), dirty=dirty),
+    )
+    site = Site(["ab"], scale, hosts="abcd")
+    site.set_faults("b", "link")
+    site.wait(lambda: site.guests[0].hosts in ("ac", "ad") and site.is_protected(), 4 * FULL_COPY)
+    assert len([event for event in site.history if event in ("g0: sync to c", "g0: sync to d")]) == 1
 
 
 @pytest.mark.parametrize(("up", "down"), [(15, 60), (120, 600), (600, 3600)])

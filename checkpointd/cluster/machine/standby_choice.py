@@ -283,7 +283,8 @@ class StandbyChoice:
         cheap = [host for host in usable if self._is_cheap(host) and not host.drain and host.id not in memory.failures]
         if standby.drain and cheap:
             return self._change_to(cheap)
-        remaining = engine.remaining_bytes if engine else 0
+        # The engine also counts the holes that it has to compare, which the estimates for the other hosts omit.
+        remaining = min(self._cost(standby), engine.remaining_bytes if engine else 0)
         # After a sync was abandoned in vain, one that is half complete is not put at risk.
         is_kept = standby.id == memory.requested or (memory.wasted and 2 * remaining < self._cost(standby))
         sooner = [] if is_kept else [host for host in usable if self._is_much_sooner(host, remaining)]
