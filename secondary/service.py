@@ -29,6 +29,7 @@ from checkpointd.ha.ownership import Lineage, Ownership
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of, may_become_up_to_date
+from checkpointd.ha.standby.pair import proves_reboot
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -367,6 +368,8 @@ class SecondaryService:
     def _on_start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
         """Answer the start gate of the guest's other host. Another thread reads the volumes, which may hang."""
         uuid, driver = request.uuid, self._guests.drivers.get(request.uuid)
+        if driver and (session := driver.session) and session[0].key == peer.key and proves_reboot(request, session[1]):
+            driver.handle(ev.PeerRebooted())
         if request.content is None:
             self._answer_start(peer, header, request, ())
             return

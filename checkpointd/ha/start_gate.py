@@ -44,6 +44,7 @@ from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, StateError, VolumeError
 from checkpointd.util.problem import Problem
+from checkpointd.util.proc import machine_boot
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.open_volume import OpenVolume
@@ -175,9 +176,9 @@ def check(
     """Return why the guest may not start; None: it may. Queries the peer if necessary, and changes nothing."""
     refusal = _check_locally(records, record, start, run_dir)
     if refusal is None and start_rules.must_query_peer(record, start):
-        return start_rules.may_start(
-            record, start, query_peer(records, record, {each.disk: Path(each.path) for each in start.volumes})
-        )
+        disks = {each.disk: Path(each.path) for each in start.volumes}
+        machine = machine_boot() if start.domain else ""  # only admit() has excluded another domain of the guest
+        return start_rules.may_start(record, start, query_peer(records, record, disks, machine=machine))
     return refusal
 
 
@@ -242,17 +243,25 @@ def _started(record: Ownership, name: str, start: StartAttempt, *, trusted: bool
 
 
 def query_peer(
-    records: OwnershipStore, record: Ownership, disks: Mapping[str, Path], *, domain: str = "", discarded: bool = False
+    records: OwnershipStore,
+    record: Ownership,
+    disks: Mapping[str, Path],
+    *,
+    domain: str = "",
+    discarded: bool = False,
+    machine: str = "",
 ) -> Problem | None:
     """Ask the guest's secondary whether the guest may run here, and return its objection; None: it has none.
 
     A failed query returns PEER_UNREACHABLE. `disks`: where to read volumes, if not at their recorded paths. `domain`:
-    the guest's identity_of(), if it runs here. `discarded`: an operator has discarded this host's copy.
+    the guest's identity_of(), if it runs here. `discarded`: an operator has discarded this host's copy. `machine`: this
+    host's boot ID. Pass it only if the guest has no domain that can run here, because the secondary may then fail over.
     """
     assert record.peer is not None, "the caller has checked it"
     failures = []
     for address in record.peer.addresses:
-        result = _query_link(records, record, replace(record.peer, host=address), disks, domain, discarded=discarded)
+        peer = replace(record.peer, host=address)
+        result = _query_link(records, record, peer, disks, domain, discarded=discarded, machine=machine)
         if result is None or result.code != RefusalCode.PEER_UNREACHABLE:
             return result
         failures.append(result)
@@ -267,6 +276,7 @@ def _query_link(
     domain: str,
     *,
     discarded: bool,
+    machine: str,
 ) -> Problem | None:
     try:
         socket.create_connection((peer.host, peer.port), CONNECT_TIMEOUT).close()  # ZeroMQ does not report the cause
@@ -297,6 +307,7 @@ def _query_link(
                 adopted_term=record.term,
                 content={} if paths else None,
                 disks=record.lineage.disks,
+                machine=machine,
             )
             reply = connection.request(request, StartReply, REPLY_TIMEOUT)
             for _ in range(CONTENT_ROUNDS):

@@ -427,6 +427,7 @@ class StartRequest:
     # What the sender has read at StartReply.extents; empty in the first request. None: the guest has no disks.
     content: _Content | None = None
     disks: DiskLineage = field(default_factory=DiskLineage)  # as in Hello
+    machine: Annotated[str, Length(0, 64), PRINTABLE] = ""  # the sender's boot ID; "": no domain is being started
 
 
 # -------------------------------------------------------------------- from the secondary

@@ -16,6 +16,7 @@ from checkpointd.ha.standby.arbiter import ClearFailoverRecord as ClearFailoverR
 from checkpointd.ha.standby.arbiter import DriverCommand, DriverEvent, Sender
 from checkpointd.ha.standby.arbiter import FenceDone as FenceDone
 from checkpointd.ha.standby.arbiter import FencePeer as FencePeer
+from checkpointd.ha.standby.arbiter import PeerRebooted as PeerRebooted
 from checkpointd.ha.standby.arbiter import ProbeDone as ProbeDone
 from checkpointd.ha.standby.arbiter import ProbePeer as ProbePeer
 from checkpointd.ha.standby.arbiter import RecordLoaded as RecordLoaded

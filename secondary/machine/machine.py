@@ -220,7 +220,7 @@ class SecondaryMachine(MachineState):
                 self._on_engine_lost(event)
             case ev.RecordLoaded(record) if arbiter_of(record) is not type(self.arbiter):
                 self._change_arbiter(record)
-            case ev.RecordLoaded() | ev.ProbeDone() | ev.FenceDone() | ev.ClaimRequested():
+            case ev.RecordLoaded() | ev.ProbeDone() | ev.FenceDone() | ev.ClaimRequested() | ev.PeerRebooted():
                 self._report(event)
             case ev.BootPermitted(sender):
                 self._on_boot_permitted(sender)

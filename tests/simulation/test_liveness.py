@@ -536,11 +536,17 @@ def test_reboot_between_two_samples_is_a_reason_to_continue_without_the_standby(
         assert outcome(world, commands) == (excuse.name, ["a: guest boots"])
 
 
-@pytest.mark.xfail(raises=ViolationError, reason="The standby does not accept the owner's reboot in place of a fence.")
 @pytest.mark.parametrize("fault", ["fails", "hangs"])
 def test_guest_of_a_pair_fails_over_without_a_fence_once_its_owner_has_rebooted(fault: str) -> None:
     commands = f"fence-of a {fault}; power-off a; wait 5; power-on a"
     assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+def test_reboot_of_the_owner_before_the_session_replaces_no_fence() -> None:
+    world = Pair()
+    apply_all(world, "fence-of a fails; power-off a; wait 5; power-on a; xl-create a; recover; switchover b; recover")
+    apply_all(world, "fence-of a fails; cut a - b replication; wait 30")
+    assert (bool(world.host("a").domain), bool(world.host("b").domain)) == (True, False)
 
 
 def test_drained_host_that_the_guest_has_left_need_not_take_it() -> None:

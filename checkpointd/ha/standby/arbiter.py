@@ -109,7 +109,12 @@ class ClaimRequested:
     term: int
 
 
-DriverEvent = Tick | ProbeDone | FenceDone | RecordLoaded | ClaimRequested
+@dataclass(frozen=True, slots=True)
+class PeerRebooted:
+    """The primary's host has rebooted since the session began, which has ended the session's domain."""
+
+
+DriverEvent = Tick | ProbeDone | FenceDone | RecordLoaded | ClaimRequested | PeerRebooted
 
 # ---------------------------------------------------------------- events from the state machine
 

@@ -62,6 +62,8 @@ class ClusterStandbyArbiter:
                 pass  # their conditions above do not hold
             case a.ProbeDone() | a.FenceDone() | a.ContactDuringHold() | a.ReplicaDropped() | a.ReplicaSuspect():
                 pass  # a cluster has no fence to start or to cancel
+            case a.PeerRebooted():
+                pass  # a claim in etcd needs no proof that the old guest has stopped
             case a.SessionStarted() | a.EpochCommitted() | a.EngineAlive() | a.SwitchoverFailed():
                 pass  # the agent decides by the status and the record in etcd
             case _:

@@ -2,7 +2,7 @@
 
     timeout ─► probe ─► hold ─► fence ─► claim ─► adopt the next record
                  │                │        ▲
-                 ▼                ▼        └── a handover, or `failover --force`
+                 ▼                ▼        └── a handover, a reboot of the peer, or `failover --force`
        wait for an engine    resume, and retry
 
 A fence can fail, and the session then continues. So the claim, which is final, follows the proof.
@@ -24,7 +24,7 @@ from checkpointd.ha.standby.old_guest import OldGuest, OldGuestStatus
 from checkpointd.ha.standby.record_writes import AdoptRecord, CancelPromotion
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
-from checkpointd.wire.messages import HandoverOutcome, HandoverReply
+from checkpointd.wire.messages import HandoverOutcome, HandoverReply, Hello, StartRequest
 
 # Exceeds the epochs that can be staged before a fence and arrive after it (CHECKPOINT_BUFFERS). One more proves that
 # the guest has survived.
@@ -32,6 +32,17 @@ MAX_STAGED_EPOCHS = 16
 # When a host is lost, its engines' last heartbeats are at most a third of the peer timeout apart. So when one engine
 # times out, only a neighbour's heartbeat within this share of the timeout proves that the host is up.
 NEIGHBOUR_PROOF_AGE = Fraction(2, 3)
+
+
+def proves_reboot(request: StartRequest, hello: Hello) -> bool:
+    """Return whether a start request shows that its sender has rebooted since it opened a session with `hello`. The
+    caller has checked that both messages have the same authenticated sender.
+
+    The session's domain has begun the last generation of `hello`. So a request with the same generations is not from an
+    earlier boot, and no other domain of the guest has started there since.
+    """
+    boots = request.machine, hello.info.host.machine
+    return all(boots) and boots[0] != boots[1] and bool(hello.generations) and request.generations == hello.generations
 
 
 class FenceStep(Enum):
@@ -45,7 +56,8 @@ class FenceStep(Enum):
 class PairStandbyArbiter:
     """Decides when a pair's secondary fences and fails over. It enforces these invariants (docs/design/invariants.md):
 
-    4. *One running guest.* A claim needs a successful fence, a handover or an operator's override.
+    4. *One running guest.* A claim needs a successful fence, a handover, a reboot of the primary's host, or an
+       operator's override.
     9. *Only a timeout* starts a failover. While the supervisor is reachable, a lost engine is awaited: indefinitely if
        the guest keeps running. Once the guest has run beyond --engine-restart-timeout, the replica is stale and needs
        an override, until the next engine's first epoch is committed.
@@ -69,9 +81,12 @@ class PairStandbyArbiter:
         # None: there was no such fence, or the guest is known to have survived it.
         self._unproven_fence_epoch: int | None = None
         self._late_fence_until_ns: int | None = None  # until then, a failed fence may still stop the old host
+        self._peer_rebooted = False  # a PeerRebooted has arrived in `peer-lost`, and no message of the session since
         self._cancelled_term: int | None = None  # of the last CancelPromotion; if it fails, only the start is retried
 
     def handle(self, event: a.ArbiterEvent, standby: Standby) -> list[Command]:
+        if isinstance(event, a.SessionStarted | a.EngineAlive | a.EngineLost | a.ContactDuringHold):
+            self._peer_rebooted = False  # the request was from a clone of that host, or the guest has a new domain
         match event:
             case a.Tick(now_ns) if self._is_override_pending(standby) and self._override.has_expired(now_ns):
                 return [a.ExpireOverride()]
@@ -86,6 +101,8 @@ class PairStandbyArbiter:
             case a.SessionStarted():
                 self.old_guest.on_session_started(standby)
                 self._unproven_fence_epoch = None
+            case a.PeerRebooted():
+                self._peer_rebooted = standby.state is SecondaryState.PEER_LOST
             case a.EngineLost():
                 return self._on_engine_lost(event, standby)
             case a.ProbeDone(attempt) if (self.step, self.attempt) == (FenceStep.PROBING, attempt):
@@ -240,7 +257,8 @@ class PairStandbyArbiter:
     # ------------------------------------------------------------ the proof
 
     def _fence(self, standby: Standby) -> list[Command]:
-        """Return the commands that fence the primary, or that claim the guest at once after `failover --force`.
+        """Return the commands that fence the primary, or that claim the guest at once: after `failover --force`, or if
+        a fence has failed and the primary's host has rebooted.
 
         A stale or defective replica causes no fence, and waits for that override.
         """
@@ -250,6 +268,9 @@ class PairStandbyArbiter:
             return self._claim(problems.fenced(proof), proof, complete=not ahead_ns, forced=True)
         if standby.defect or ahead_ns:
             return self._block(standby.defect or problems.replica_stale(standby.epoch, ahead_ns))
+        if self._peer_rebooted and self.step is FenceStep.BLOCKED:  # a fence that works is the stronger proof
+            proof = "the primary's host has rebooted, and has not started the guest"
+            return self._claim(problems.fenced(proof), proof, complete=True)
         self.step, self.attempt = FenceStep.FENCING, self.attempt + 1
         self._unproven_fence_epoch, self._fences_unreachable = standby.epoch, standby.unreachable_ns > 0
         return [a.Hold(), a.FencePeer(self.attempt)]

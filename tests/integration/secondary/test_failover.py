@@ -29,7 +29,9 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
+from checkpointd.wire import one_shot_client
 from checkpointd.wire.frames import Kind
+from checkpointd.wire.sockets import Endpoint
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.examples.status import problem_text
 from tests.support.harness.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS
@@ -159,6 +161,33 @@ def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) ->
     back.protect(2, fill=2)
     lab.secondary.wait_state(SecondaryState.STANDBY)
     assert lab.secondary.hypervisor.started == []
+
+
+@pytest.mark.parametrize(
+    ("machine", "generations", "is_proof"),
+    [
+        ("next boot", ("first",), True),
+        (INFO.host.boot_id, ("first",), False),
+        ("", ("first",), False),
+        ("earlier boot", (), False),
+        ("next boot", ("first", "a domain has started since"), False),
+    ],
+)
+def test_start_request_replaces_a_failing_fence_only_if_it_proves_a_reboot(
+    lab: SecondaryLab, machine: str, generations: tuple[str, ...], *, is_proof: bool
+) -> None:
+    lab.secondary.fence.result = FenceResult(False, "no reply")
+    lab.engine().protect().close()
+    lab.secondary.expire_lost("fence-failed")
+    endpoint = Endpoint("127.0.0.1", lab.primary_keys.trusted()["beta"], *lab.secondary.ports)
+    with one_shot_client.connect(lab.context, endpoint, lab.primary_keys.own(), LIMIT_S) as connection:
+        request = m.StartRequest(INFO.uuid, generations, machine=machine)
+        assert connection.request(request, m.StartReply, LIMIT_S).objection
+    fences = len(lab.secondary.fence.calls)
+    lab.secondary.expire_until(
+        lambda: lab.secondary.hypervisor.started or len(lab.secondary.fence.calls) > fences + 1, "the decision"
+    )
+    assert bool(lab.secondary.hypervisor.started) == is_proof
 
 
 def test_lost_primary_stays_unreachable_after_a_late_tick(lab: SecondaryLab) -> None:

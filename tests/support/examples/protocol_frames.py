@@ -76,7 +76,7 @@ CONTROL: list[m.Message] = [
     m.SyncGrant(2, 1 << 20),
     m.Settings(50_000_000, True, m.ClientNetwork("192.0.2.1", ("xenbr0",), ("192.0.2.2",))),
     m.CheckRequest(_INFO, ("0011223344556677",), colo=True),
-    m.StartRequest(_UUID, ("0011223344556677",), "domain", discarded=True),
+    m.StartRequest(_UUID, ("0011223344556677",), "domain", discarded=True, machine="boot"),
     m.HelloAck(SESSION, TERM, 10, 9, True, 1 << 30, _HOST, _DISKS, 1_000_000_000),
     m.Refused(SESSION, TERM, "busy", "Another engine protects this guest."),
     m.HeartbeatAck(1, 2, 11, 10, True, (4 << 20,), commit_ns=1000),

@@ -274,7 +274,7 @@ class Host(ABC):
         if secondary is None:
             return UNREACHABLE
         secondary.drain()
-        return secondary.objection(self.name, self.record.lineage, self.record.arbiter, self.record.term)
+        return secondary.objection(self.name, self.boot_id, self.record.lineage, self.record.arbiter, self.record.term)
 
     def connect(self, name: str) -> Secondary | None:
         """Return that host's secondary if it accepts a connection from here."""

@@ -19,6 +19,7 @@ from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.ha.standby.pair import proves_reboot
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.secondary.colo.machine import ReplicaChanged, VmRequested
 from checkpointd.secondary.disk.apply_lag import SLOW_FLUSH
@@ -118,8 +119,12 @@ class Secondary(Process):
 
     # ------------------------------------------------------------ messages
 
-    def objection(self, key: str, source: Lineage, arbiter: ArbiterKind, term: int) -> Problem | None:
-        """Reply to the start gate of the host with this key."""
+    def objection(self, key: str, boot_id: str, source: Lineage, arbiter: ArbiterKind, term: int) -> Problem | None:
+        """Reply to the start gate of the host with this key and boot ID."""
+        peer, hello = self.connections.peer, self.connections.hello
+        request = m.StartRequest(UUID, source.generations, machine=boot_id)
+        if peer and hello and peer.key.decode() == key and proves_reboot(request, hello):
+            self.handle(ev.PeerRebooted())
         self.handle(ev.RecordLoaded(self.host.record))
         host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
         disks = compare(host.record, [host.probe], source, {})

@@ -130,6 +130,17 @@ def pair_fence_fails(site: Site) -> None:
 
 
 @step(after=pair_protect)
+def pair_owner_reboots(site: Site) -> None:
+    """Without a working fence, the guest fails over once its rebooted owner has tried to start it."""
+    site.b.run("ln -sf /bin/false /usr/local/sbin/lab-fence")
+    with site.b.logs("not fenced"):
+        site.cut_power(site.a)
+    site.a.power_on()
+    site.a.run(f"xl create {FILE}", "is not started", code=None)
+    site.served_by(site.b)
+
+
+@step(after=pair_protect)
 def pair_standalone(site: Site) -> None:
     """Without the secondary, output is blocked until `standalone --force`. Without the primary, the guest reboots."""
     with site.a.logs("-> disconnected"):

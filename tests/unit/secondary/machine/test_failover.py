@@ -189,6 +189,39 @@ def test_failed_fence_same_cause_after_commit_alarms_again() -> None:
     assert of_kind(ev.Alarm, feed(secondary, ev.FenceDone(4, NOT_FENCED, 0)))
 
 
+def test_reboot_of_the_peer_replaces_the_next_fence() -> None:
+    secondary = fencing()
+    assert feed(secondary, ev.PeerRebooted()) == []
+    feed(secondary, ev.FenceDone(2, NOT_FENCED, 0))
+    assert not of_kind(ev.FencePeer, feed(secondary, timeout(RETRY_NS)))
+    assert state(secondary) is SecondaryState.CLAIMING
+
+
+def test_reboot_of_the_peer_promotes_no_stale_replica() -> None:
+    secondary, later = fencing(), MAX_UNREACHABLE_NS + 2 * SECOND
+    feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), ev.PeerRebooted(), ev.Tick(later, later))
+    assert lost_because(secondary) == "replica-stale"
+
+
+@pytest.mark.parametrize("message", [hello(2), ev.MessageReceived(1)])
+def test_reboot_of_the_peer_that_a_message_contradicts_replaces_no_fence(message: ev.SecondaryEvent) -> None:
+    secondary = fencing()
+    feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), ev.PeerRebooted(), message, timeout(), ev.ProbeDone(3, DEAD, 0))
+    feed(secondary, ev.FenceDone(4, NOT_FENCED, 0))
+    assert feed(secondary, timeout(RETRY_NS)) == [ev.FencePeer(5)]
+
+
+def test_reboot_of_the_peer_during_a_working_session_replaces_no_fence() -> None:
+    secondary = in_standby()
+    feed(secondary, ev.PeerRebooted(), timeout(), ev.ProbeDone(1, DEAD, 0), ev.FenceDone(2, NOT_FENCED, 0))
+    assert feed(secondary, timeout(RETRY_NS)) == [ev.FencePeer(3)]
+
+
+def test_reboot_of_the_peer_does_not_replace_the_first_fence() -> None:
+    secondary = in_standby()
+    assert of_kind(ev.FencePeer, feed(secondary, timeout(), ev.PeerRebooted(), ev.ProbeDone(1, DEAD, 0)))
+
+
 def test_fence_after_long_partition_requires_override() -> None:
     """A partition also cut the path to the fence device. The primary may have run throughout."""
     secondary = fencing()
