@@ -542,6 +542,15 @@ def test_guest_of_a_pair_fails_over_without_a_fence_once_its_owner_has_rebooted(
     assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
 
 
+@pytest.mark.parametrize(("fault", "expected"), [("fails", Excuse.DAMAGED.name), ("hangs", "serves")])
+def test_rebooting_guest_waits_for_a_lost_standby_only_after_an_io_error(fault: str, expected: str) -> None:
+    commands = (
+        f"storage a hangs; wait 1.6; kill b secondary; wait 6; storage a {fault}; wait 6; storage a works; "
+        "guest a reboot; wait 6; power-off b"
+    )
+    assert outcome(Cluster(), commands)[0] == expected
+
+
 def test_reboot_of_the_owner_before_the_session_replaces_no_fence() -> None:
     world = Pair()
     apply_all(world, "fence-of a fails; power-off a; wait 5; power-on a; xl-create a; recover; switchover b; recover")

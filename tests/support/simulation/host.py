@@ -111,6 +111,7 @@ class Host(ABC):
         self.stored_position = EpochId(0, 0)  # see ha/position.py
         # Lost with the power.
         self.powered = self.rebooting = False
+        self.ended_damaged = False  # the last domain that has ended had received an I/O error
         self.boot_id = ""
         self.domain: Domain | None = None
         self.engine: Engine | None = None
@@ -349,6 +350,7 @@ class Host(ABC):
             self.domain.pending_end = reason
         if not (self.domain and self.domain.runs):
             return False
+        self.ended_damaged = self.domain.damaged
         self.domain.end, self.domain, self.rebooting = reason, None, reason is EndReason.REBOOT
         self.world.has_guest_ended = reason is not EndReason.POWEROFF
         if self.world.has_guest_ended:

@@ -221,7 +221,7 @@ class LivenessOracle:
     def _excuse(self, host: Host, *, had_memory: bool = False) -> Excuse | None:
         if not _has_arbiter(host):
             return Excuse.NO_ARBITER
-        if host.domain and host.domain.damaged:
+        if host.domain.damaged if host.domain else host.rebooting and host.ended_damaged:
             return Excuse.DAMAGED
         if isinstance(host, PairHost):
             return self._excuse_in_pair(host, had_memory=had_memory)
