@@ -551,6 +551,14 @@ def test_rebooting_guest_waits_for_a_lost_standby_only_after_an_io_error(fault: 
     assert outcome(Cluster(), commands)[0] == expected
 
 
+def test_reboot_that_has_waited_since_before_a_failover_starts_no_second_domain() -> None:
+    world = Pair()
+    world.host("a").rebooting = True
+    world.apply("stop-primary a")
+    world.apply("wait 5")
+    assert (world.host("a").rebooting, world.history.count("a: guest boots")) == (False, 1)
+
+
 def test_reboot_of_the_owner_before_the_session_replaces_no_fence() -> None:
     world = Pair()
     apply_all(world, "fence-of a fails; power-off a; wait 5; power-on a; xl-create a; recover; switchover b; recover")

@@ -249,6 +249,8 @@ class Host(ABC):
 
     def boot(self) -> Problem | None:
         """Boot the guest from this host's disk, or return why not."""
+        if self.domain:  # a reboot has waited at the gate since before a failover to this host
+            return Problem("ownership-error", str(start_gate.second_domain(UUID, self.domain.info.domid)))
         if refusal := self.check_boot():
             return refusal
         info, failover = self.describe_new_domain(), self.record.failover
