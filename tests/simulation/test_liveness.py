@@ -556,7 +556,7 @@ def test_reboot_that_has_waited_since_before_a_failover_starts_no_second_domain(
     world.host("a").rebooting = True
     world.apply("stop-primary a")
     world.apply("wait 5")
-    assert (world.host("a").rebooting, world.history.count("a: guest boots")) == (False, 1)
+    assert (world.host("a").rebooting, world.history.count("a: guest boots")) == (False, 0)
 
 
 def test_reboot_of_the_owner_before_the_session_replaces_no_fence() -> None:
