@@ -107,7 +107,7 @@ class ControlServer(Closing):
             )
             return
         request = _receive(connection, MAX_REQUEST, time.monotonic() + REQUEST_TIMEOUT)
-        if _is_closed_by_peer(connection):  # the client has given up and reported a failure, so do not execute this
+        if _is_closed_by_peer(connection):  # the client has aborted and reported a failure, so do not execute this
             return
         try:
             reply = self._dispatcher.execute(self._dispatcher.decode(request))

@@ -226,7 +226,7 @@ def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
 def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -> Ownership:
     """Return `record` updated with the domain `info`, which already runs here on the volumes `disks`.
 
-    The record lacks that domain if a failover has started it, or if the record is new or was lost. A domain that the
+    That domain is unrecorded if a failover has started it, or if the record is new or was lost. A domain that the
     start gate would have refused begins an unrelated history, so that it can overwrite no other host's copy.
     """
     start = StartAttempt(identity_of(info), disks)

@@ -62,7 +62,7 @@ class OutputDelayLimit:
         return bool(limit_ns) and is_late and not self.is_postponed(now)
 
     def exceeded(self, cause: Problem, now: int) -> tuple[Problem, int]:
-        """Record that protection was given up to release delayed output, because of `cause`.
+        """Record that protection was aborted to release delayed output, because of `cause`.
 
         Returns the reason to report for the full sync that follows, and the ns to wait before it.
         """

@@ -27,7 +27,7 @@ class DirtySet:
         self.pending.fill()
 
     def retain(self, arena: int) -> None:
-        """Free the arena of an acked pre-copy part, but remember its pages until their whole epoch is acked."""
+        """Free the arena of an acked pre-copy part, but remember its pages until the complete epoch is acked."""
         self.unsettled.update(self.carried[arena])
         self.carried[arena].clear()
 

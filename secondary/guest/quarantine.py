@@ -139,7 +139,7 @@ class Quarantine:
         return session[1] if session and session[0].key == peer.key else None
 
     def _report_no_replica(self, peer: Peer, hello: messages.Hello) -> None:
-        """Give up the replica and send REFUSED, unless a failover may have begun. This lets a reachable primary
+        """Discard the replica and send REFUSED, unless a failover may have begun. This lets a reachable primary
         continue. Otherwise its output would stay blocked, and it might fence this host.
         """
         if failed := self._driver and self._driver.machine:

@@ -156,7 +156,7 @@ def _remedy(
     *,
     is_replicating: bool = False,
 ) -> str:
-    """Return a sentence with the commands by which an operator gives up the data on the `occupied` volumes, so that a
+    """Return a sentence with the commands by which an operator discards the data on the `occupied` volumes, so that a
     sync can use their paths. `is_replicating`: a session uses this host's copy, so the guest must be stopped first.
     Raises VolumeError if a volume is in use, and StateError.
 

@@ -122,7 +122,7 @@ def _agents(device: FenceDevice) -> list[FenceAgent]:
 
 
 def _cut_power(agents: Sequence[FenceAgent], deadline: Deadline) -> int:
-    """Switch off a host's power supplies, one for each agent, and wait until all report off. Raises FenceAgentError.
+    """Power off a host, with one agent for each power supply, and wait until all report off. Raises FenceAgentError.
 
     Returns the monotonic time (ns) between the last `off` action and the first query.
     """
