@@ -40,7 +40,7 @@ class BufferDriver:
         run_dir: Path,
         clock: Clock,
     ) -> None:
-        """`machine` is only read. `report` passes an event and the current time to that state machine at once."""
+        """Prepare to resize the buffers of `memory`. `report` passes an event and the time to `machine` at once."""
         self.held = sizing.sizes.total  # pages
         self._machine = machine
         self._report = report
@@ -54,8 +54,8 @@ class BufferDriver:
 
     @property
     def shortage(self) -> int:
-        """The pages that the arenas and the delta cache lack to hold the guest's working set, beyond the memory that
-        they have or may take. 0 if the guest does not write the same pages repeatedly.
+        """The pages by which the guest's working set needs larger arenas and a larger delta cache than --buffer-memory
+        allows them. 0 if the guest does not write the same pages repeatedly.
         """
         sizing = self._sizing
         return max(sizing.needed - max(self._share.limit, self.held), 0) if self._memory.working_set.is_rewritten else 0

@@ -36,7 +36,7 @@ class SecondaryFencer:
         report: Callable[[e.PrimaryEvent], None],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`report` receives the result of each fence, PeerFenced or FenceFailed, usually on a background thread."""
+        """Prepare to fence the secondary's host. `report` gets each result, usually on a background thread."""
         self.problem: Problem | None = None  # why the fence would fail; any thread may read it
         self._options = options
         self._info = info
@@ -73,7 +73,7 @@ class SecondaryFencer:
             self._report(e.FenceFailed("cannot start a thread for the fence"))
 
     def _fence(self, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:
-        """Run the fence, and cancel it if the secondary has responded since `last_contact_ns`."""
+        """Fence the secondary's host, and return the result. A message after `last_contact_ns` cancels the fence."""
         control = self._control
 
         def responded() -> bool:

@@ -77,7 +77,7 @@ class LearnerSender:
         return self._progress.status(self._clock())
 
     def stop(self) -> None:
-        """End the copy. No data is sent after this call."""
+        """Stop copying the guest's disks to the learner. No data is sent after this call."""
         self._cancel.set()
         self._thread.join(STOP_TIMEOUT)
 
@@ -150,7 +150,7 @@ class EngineLearner:
         options: Callable[[], PrimaryOptions],
         clock: Clock,
     ) -> None:
-        """`record`: the guest's ownership record at the engine's start. `options` returns the options in effect."""
+        """Prepare for copies to a learner. `record` is from the engine's start; `options` returns the current ones."""
         self._records, self._record, self._domain, self._volumes = records, record, domain, volumes
         self._keys, self._options, self._clock = keys, options, clock
         self._lock = threading.Lock()
@@ -161,7 +161,7 @@ class EngineLearner:
         return running[0].status() if (running := self._running) else None
 
     def set(self, host: Host | None) -> None:
-        """End the present copy, and begin one to the learner `host`, unless that is None. Raises DaemonError."""
+        """Stop any disk copy to a learner, and start one to `host`, unless that is None. Raises DaemonError."""
         with self._lock:
             if self._running:
                 (sender, source), self._running = self._running, None
@@ -246,7 +246,10 @@ class _Rounds:
         return sum(disk.missing.count for disk in self._disks) * REGION_BYTES
 
     def run(self, session: str, first_epoch: int, *, running: bool) -> None:
-        """Run rounds until the learner has all data of a stopped guest. For a `running` guest, run until cancelled."""
+        """Copy the disks to the learner in rounds, each with the guest's new writes and some missing regions. Return
+        once the learner has all data of a stopped guest; for a `running` guest, continue until cancelled. The rounds'
+        sync points belong to `session`, and are numbered from `first_epoch`.
+        """
         points = (SyncPoints(session, epoch, epoch) for epoch in count(first_epoch))
         point = next(points)
         for disk in self._disks:
@@ -276,7 +279,7 @@ class _Rounds:
                 disk.skip_holes(RegionSet(disk.number, regions.first, holes))
 
     def _store(self, point: SyncPoints) -> bool:
-        """Have the learner sync its volumes and store the sync point `point`. Return True if no region is dirty."""
+        """Have the learner flush its volumes and store the sync point `point`. Return True if no region is missing."""
         failpoints.point("learner.point-created")
         dirty = [each for disk in self._disks for each in split(disk.number, disk.advance_baseline(point).dirty)]
         for regions in dirty:

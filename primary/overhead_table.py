@@ -1,6 +1,7 @@
 """The file in the run directory through which a host's primaries share --max-overhead.
 
-The content is only advice: at worst a guest gets an equal part of the budget, or all of it.
+Each publishes the CPU share that its checkpoints use. If the content is wrong or missing, at worst a guest gets an
+equal part of --max-overhead, or all of it.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ class OverheadTable(SlotTable):
         self._previous: tuple[int, int] | None = None  # `spent_ns` and the time at the last poll()
 
     def poll(self, spent_ns: int) -> float:
-        """Publish the guest's CPU share since the last call, and update `neighbours`. Return the s until the next call.
+        """Publish the CPU share that this guest's checkpoints have used since the last call, and read the other guests'
+        shares into `neighbours`. Return the s until the next call.
 
         `spent_ns`: the total cost of the guest's checkpoints so far.
         """

@@ -131,10 +131,10 @@ class SecondaryPeer:
         )
 
     def receive(self, session: int, message: messages.Message, *, expects_replica: bool) -> SessionMessage | None:
-        """Return a message from the secondary with its session, or None if the epoch loop does not need it.
+        """Filter a message from the secondary: return it with its session for the epoch loop, or None to skip it.
 
-        A HEARTBEAT_ACK is stored, and needed only if it reports a new durable epoch, or a dropped replica although
-        `expects_replica`. That argument may be outdated, as the report recurs. Runs on the control link's thread.
+        Only a HEARTBEAT_ACK is skipped, after it is stored, unless it reports a new durable epoch, or a dropped replica
+        while `expects_replica` is set. Runs on the control link's thread.
         """
         if isinstance(message, messages.HeartbeatAck):
             self.heartbeat_ack = message

@@ -46,11 +46,11 @@ class Reconfigurable(Protocol):
         """Raise CheckpointdError if these options would end the session."""
 
     def reconfigure(self, configuration: Configuration) -> None:
-        """Apply the options between two events. Raises CheckpointdError, and has then changed nothing."""
+        """Apply new options to the engine, between its loop's events. Raises CheckpointdError, changing nothing."""
 
 
 def with_reloadable(running: PrimaryOptions, wanted: PrimaryOptions) -> PrimaryOptions:
-    """Return `running` with the reloadable options of `wanted`."""
+    """Return a copy of the options `running`, in which those that a reload may change are taken from `wanted`."""
     return replace(running, **{name: getattr(wanted, name) for name in RELOADABLE})
 
 
@@ -68,7 +68,7 @@ class Reloader:
     """Keeps the options of a primary's process across its engines, and applies reloads to them. Thread-safe."""
 
     def __init__(self, load: _Load, overrides: Mapping[str, str], first: PrimaryOptions | None = None) -> None:
-        """Read the initial options with `load` and `overrides`, unless they are given as `first`. Raises UsageError."""
+        """Set the primary's initial options to `first`, or else to `load(overrides)`. Raises UsageError."""
         self._load = load
         self._lock = threading.Lock()
         self._engine: Reconfigurable | None = None
@@ -97,7 +97,7 @@ class Reloader:
 
     @contextmanager
     def serving(self, engine: Reconfigurable) -> Iterator[None]:
-        """Pass reloads on to `engine` within the block, starting with any that has happened while it was built."""
+        """Apply the current options to `engine`, and pass each reload on to it until the `with` block ends."""
         with self._lock:
             engine.reconfigure(self.current)
             self._engine = engine
@@ -108,7 +108,7 @@ class Reloader:
                 self._engine = None
 
     def check(self, overrides: Mapping[str, str]) -> None:
-        """Raise the CheckpointdError with which reload() would refuse these overrides."""
+        """Test a reload of the options with `overrides`, without applying anything. Raises CheckpointdError."""
         with self._lock:
             self._prepare(self._load(overrides), overrides)
 

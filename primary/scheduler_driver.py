@@ -36,7 +36,7 @@ class SchedulerDriver:
         events: EventQueue[Any],
         clock: Clock,
     ) -> None:
-        """`machine` is only read. `report` passes a measurement and the current time to that state machine at once.
+        """Prepare to measure for the scheduler. `report` passes a measurement and the time to `machine` at once.
 
         `events` polls the descriptors that trigger checkpoints, and receives CheckpointRequested. Its wait() raises
         OSError if such a descriptor fails.
@@ -114,8 +114,8 @@ class SchedulerDriver:
             self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
 
     def maintain(self) -> None:
-        """Follow a switch to or from a fixed interval, and report to the scheduler the other guests' checkpoint
-        overhead, and any buffered packet that it has missed. Call this about every 50 ms.
+        """Report to the scheduler the other guests' checkpoint overhead, and any buffered packet that it has missed.
+        Restart this driver if a reload has set or removed --interval. Call this about every 50 ms.
         """
         if (self._scheduler.share is None) != (self._overhead is None):
             self.close()

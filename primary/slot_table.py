@@ -27,7 +27,8 @@ class SlotTable(Closing):
     """One primary's slot in a file that the host's primaries share. It writes its entry, and reads the others."""
 
     def __init__(self, path: Path, layout: struct.Struct, expiry_ns: int, option: str) -> None:
-        """`layout` is the format of a slot, whose first field is the time. An entry expires after `expiry_ns`.
+        """Prepare to share the file `path` with the host's other primaries. Each has one entry in the format `layout`,
+        which starts with a timestamp and expires after `expiry_ns`.
 
         `option` names the limit that the primaries share through this file, for the log.
         """
@@ -67,7 +68,7 @@ class SlotTable(Closing):
         return [entry for slot, (at, *entry) in entries if slot != self._slot and abs(now - at) < self._expiry_ns]
 
     def close(self) -> None:
-        """Release the slot. Idempotent."""
+        """Release this primary's slot in the shared file, so that another primary can take it. Idempotent."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)

@@ -42,7 +42,7 @@ class OutputDelay:
         self._closed.append((number, now))
 
     def released(self, number: int) -> list[int]:
-        """Record a release up to output epoch `number`. Return the closing time of each released epoch."""
+        """Stop tracking the output epochs up to `number`, which are released. Return when each was closed."""
         times = []
         while self._closed and self._closed[0][0] <= number:
             times.append(self._closed.popleft()[1])
@@ -54,9 +54,9 @@ class OutputDelay:
         self.seen(0, now)
 
     def seen(self, packets: int, now: int, released: int = 0) -> None:
-        """Record a reading of the output buffer, which now has `packets` packets.
+        """Update the bounds on the age of the oldest buffered packet from a reading of the output buffer.
 
-        `released` is the total of released packets. It shows the progress that COLO makes between checkpoints.
+        `packets`: how many it holds now. `released`: how many it has released in total, also between checkpoints.
         """
         self._held = packets > 0
         if not self._held:
@@ -75,7 +75,9 @@ class OutputDelay:
 
 
 class RecentLatency:
-    """The mean wait of recently released packets, and what has limited it. Times are nanoseconds."""
+    """Measures the mean wait of recently released packets, and which factor, such as the pause, has determined it.
+    Times are nanoseconds.
+    """
 
     def __init__(self) -> None:
         self._readings: deque[tuple[int, OutputStats, LatencyLimit]] = deque()
@@ -153,7 +155,9 @@ class PrimaryStats:
         return self._delay.waited(self._clock())
 
     def add_to(self, status: PrimaryStatus, *, suspends_itself: bool = False) -> PrimaryStatus:
-        """Return `status` with these statistics filled in. `suspends_itself`: the guest takes part in its suspend."""
+        """Return `status` with these statistics filled in. `suspends_itself`: the guest's kernel performs its suspend,
+        so the median suspend time and any advice on it are included.
+        """
         acked_of, dropped_at, output = self._acked_of, self._dropped_at, self._output
         now, pauses = self._clock(), sorted(self._pauses)
         latency_ns, limit = self.latency.read()
@@ -217,7 +221,7 @@ class PrimaryStats:
         self._delay.closed(number, self._clock())
 
     def released(self, number: int) -> None:
-        """Record a release up to output epoch `number`."""
+        """Record in the metrics how long the output epochs up to `number` have waited, now that they are released."""
         now = self._clock()
         for closed in self._delay.released(number):
             self._metrics.released(now - closed)
@@ -226,7 +230,7 @@ class PrimaryStats:
         self._delay.unplugged(self._clock())
 
     def discarded(self) -> None:
-        """Record that all epochs in flight were discarded."""
+        """Count all epochs in flight as abandoned in the metrics, because they will never be acked."""
         for _ in self._staged_at:
             self._metrics.abandoned()
         self._staged_at.clear()

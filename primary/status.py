@@ -91,7 +91,7 @@ def not_ready(
 
 
 class EngineReporter:
-    """Builds and publishes the engine's status, and reports changes of state. It only reads the engine's parts."""
+    """Builds and publishes the engine's status, and reports changes of state. It never changes the engine."""
 
     def __init__(
         self,

@@ -37,7 +37,7 @@ class Handover:
     """
 
     def __init__(self, primary: DaemonEntry, *, urgent: bool = False) -> None:
-        """Ask the primary to start a switchover. `urgent`: this host is shutting down, so a slow standby will do."""
+        """Ask the primary to start a switchover. `urgent`: proceed even if the standby is slow, for a host shutdown."""
         self._primary = primary
         send_command(primary, requests.Switchover(urgent))
 

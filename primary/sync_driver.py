@@ -82,8 +82,8 @@ class SyncDriver:
     def update(self, rate: int | None, *, capturing: bool = False) -> None:
         """Enter, renew or leave the sync queues as the sync requires, and set its rate limit.
 
-        Call this periodically, after each change, and with `capturing` before each part that is no checkpoint. `rate`:
-        this host's --sync-rate, in bytes/s.
+        Call this periodically, and when the sync's state changes. Set `capturing` before each part that is no
+        checkpoint; the first such call starts the sync. `rate`: this host's --sync-rate, in bytes/s.
         """
         sync, now = self._sync, self._clock()
         if self._machine.state is PrimaryState.PROTECTED:

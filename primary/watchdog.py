@@ -31,7 +31,7 @@ class Watchdog:
         poll_interval: float = POLL_INTERVAL,
         write_report: Callable[[], None] = lambda: None,
     ) -> None:
-        """`limit` returns the allowed seconds without progress. It is called at each poll, because that time varies.
+        """Prepare to call `end` once `progress` returns one value for more than `limit()` seconds, which may vary.
 
         `write_report` writes the crash report. It runs on a separate thread for at most EXIT_GRACE seconds, so that a
         hanging disk cannot keep the guest suspended.

@@ -122,8 +122,8 @@ class CommandHandler:
         self._run(requests.Failover(guest))
 
     def evict(self, guest: str, reason: str, replica: bool) -> None:
-        """Close the volumes of `guest`, a UUID, and drop its memory, for `failover --force` and `discard`. A complete
-        replica is dropped only with `replica`. Raises OwnershipError.
+        """Close the volumes of `guest`, a UUID, and free its memory, for `failover --force` and `discard`. Raises
+        OwnershipError if they stay in use, as they do for a complete replica unless `replica` permits its loss.
         """
         with suppress(DaemonError):
             if self._drop(requests.Evict(guest, reason, replica), EVICT_TIMEOUT):
@@ -153,8 +153,8 @@ class CommandHandler:
         self._drop(requests.CancelPromotion(guest), DROP_TIMEOUT)
 
     def drop_replica(self, guest: str, arbiter: ArbiterKind, term: int) -> None:
-        """Drop a replica of `guest` from before `term`. Raises OwnershipError if this host's record names `arbiter` and
-        has not reached `term` yet, because the replica may then belong to a claim that has won.
+        """Drop a replica of `guest` from before `term`. Raises OwnershipError if the guest's ownership record has the
+        same `arbiter` and is still at an earlier term: this host may have won `term`, and then needs the replica.
         """
         record = self._records.load(guest)
         if not record.is_past(arbiter, term - 1):
@@ -193,7 +193,7 @@ class CommandHandler:
         self._run(requests.StartDrill(guest, client, settings))
 
     def _drop(self, request: GuestRequest, timeout: float) -> bool:
-        """Run a request that drops the replica. Return whether its volumes are closed within `timeout` seconds."""
+        """Run a request that drops a guest's replica. Return whether its volumes are closed within `timeout` s."""
         self.busy = True  # the replica may have been all that delays the exit
         try:
             closed: Future[bool] | bool = self._run(request)

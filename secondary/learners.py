@@ -83,7 +83,7 @@ class Learners:
         return None if self._host.domains.runs_other_domain(uuid, "", promoted=False, quiet=True) is False else _IN_USE
 
     def deliver(self, peer: Peer, header: Header, request: _Request) -> bool:
-        """Pass a message or a bulk frame to its session. Return False if it belongs to none."""
+        """Pass a message or a bulk frame to its learner session. Return False if it belongs to none."""
         session = next((each for each in self._sessions.values() if each.owns(peer, header)), None)
         if session is not None:
             session.deliver(request)

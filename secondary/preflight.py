@@ -39,7 +39,8 @@ def answer(
     """Test what a failover to this host needs, including the fence device, and return the reply to `check`. This takes
     seconds, and may hang.
 
-    `address` is that of the primary's host. `guest_here`: a domain of this guest already runs on this host.
+    `address` is that of the primary's host. `guest_here`: a domain of this guest already runs on this host. `facts`:
+    the state of any replica of it that this host already has.
     """
     info = check.info
     results = readiness.results(info, colo=check.colo)

@@ -114,13 +114,15 @@ def only(uuids: Container[str], daemons: Iterable[DaemonStatus]) -> tuple[Daemon
 
 
 def blocked_guests(run_dir: Path, daemons: Iterable[DaemonStatus] = ()) -> list[BlockedGuest]:
-    """Return the guests whose output an exited primary has left blocked, unless `daemons` has a new primary."""
+    """Return the guests whose output an exited primary has left blocked, except those with a primary in `daemons`."""
     blocked = blocked_outputs(run_dir, {each.uuid for each in guests_of(daemons) if isinstance(each, PrimaryStatus)})
     return [output_blocked(guest.uuid, guest.name, guest.domid, guest.options) for guest in blocked]
 
 
 def output_blocked(uuid: str, name: str, domid: int, options: str) -> BlockedGuest:
-    """Describe a guest with blocked output. `options` are the arguments that select it for `checkpointd primary`."""
+    """Return the `status` entry of a guest whose exited primary has left its output blocked. `options` are the
+    arguments that select the guest, for the `checkpointd primary` command in the hint.
+    """
     problem = Problem(
         "output-blocked",
         "Network output is blocked: the primary has exited, and the secondary has not invalidated its replica.",

@@ -75,8 +75,8 @@ def drill(
     secondary: DaemonEntry, guest: ReplicaStatus, settings: DrillSettings, command: str, output: Output
 ) -> DrillResult:
     """Have the secondary run a drill of `guest`, and return its result. If `settings` requests a probe, this process
-    runs the shell `command` as that. The drill's copy of the guest is removed even if this process dies. Raises
-    DrillAbortedError if the drill is refused or the secondary fails.
+    runs the shell `command` against the drill's copy of the guest. That copy is removed even if this process dies.
+    Raises DrillAbortedError if the drill is refused or the secondary fails.
     """
     client, factor = identify(), tolerant_timeout_factor()
 

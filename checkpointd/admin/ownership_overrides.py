@@ -266,7 +266,9 @@ def _until_accepted(guest: StoredGuest) -> str:
 
 
 def _is_overridden(guest: StoredGuest, volumes: Sequence[VolumeProbe], run_dir: Path) -> bool:
-    """Return whether an earlier override has completed, and nothing has blocked the guest or its boot since."""
+    """Return whether another override is unnecessary: an earlier one has made this host the guest's owner without a
+    peer, the start gate would admit `volumes`, and the guest's output is not blocked.
+    """
     record = guest.record
     return (
         record.cause is Cause.FORCED
@@ -474,7 +476,7 @@ def accept_disk(guest: StoredGuest, volumes: Mapping[str, AcceptedVolume]) -> bo
 
 
 def _with_accepted(guest: StoredGuest, record: Ownership, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
-    """Return `record` with these volumes accepted, and delete their change logs, which describe other data."""
+    """Return `record` with the operator's consent to boot from `volumes`, and delete their outdated change logs."""
     for disk in volumes:
         ChangeLog(guest.records.host_dir, record.uuid, disk).remove()
     return record.with_accepted(volumes)

@@ -211,7 +211,7 @@ def _problems(local: LocalFacts, cluster: ClusterSummary | None) -> Iterator[Pro
 
 
 def _link_problems(hosts: Sequence[HostSummary], guests: Sequence[GuestSummary]) -> Iterator[Problem]:
-    """Yield the failed links between hosts that still have a working one."""
+    """Yield a `link-down` warning for each failed link between two hosts that another link still connects."""
     failed = [(host.name, address) for host in hosts for address in host.failed_links]
     for guest in guests:
         if guest.primary and any(link.up for link in guest.primary.links):
@@ -355,8 +355,8 @@ class _LocalGuest:
 
     @property
     def _was_refused(self) -> bool:
-        """Whether the guest's primary has disconnected before this host ever had a replica. This host would not learn
-        when such a guest ends, so only the guest's own host lists it.
+        """Whether the secondary here seems to have refused the guest: its primary has disconnected before this host
+        ever had a replica. `status` hides such a guest by default, because this host cannot detect when it ends.
         """
         last = self._secondary
         if last is None or last.peer_connected or any(each.replicas or each.has_replica for each in self._records):
@@ -375,7 +375,7 @@ class _LocalGuest:
 
     @property
     def _replica(self) -> ReplicaStatus | None:
-        """The local secondary's status of the guest; None if it has none, or that of a past session or failover."""
+        """The local secondary's status of the guest; None if there is none, or if its session is over or promoted."""
         status = self._secondary
         return None if status is None or status.inactive or status.state is SecondaryState.ACTIVE else status
 

@@ -101,7 +101,7 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
 
 def return_guests(cluster: Maintenance, host: str, output: Output, deadline: Deadline) -> None:
     """Undrain a host, and move back the guests that its drain has moved away. They move one at a time, so that only one
-    is unprotected. Raises ClusterError if any has not moved, and ProtectionLostError at the `deadline` of `cluster`.
+    is unprotected. Raises ClusterError if any has not moved, and ProtectionLostError once `deadline` has expired.
     """
     failures = []
     for uuid in cluster.undrain(host, returning=True):
@@ -128,7 +128,7 @@ def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
 
 
 def _is_owned_by(run_dir: Path, state_dir: Path, guest: str, host: str) -> bool:
-    """Return whether a guest of a pair runs on `host`, or this host has handed it over to that one."""
+    """Return whether a guest of a pair runs on `host`, or the local host has already handed it over to `host`."""
     if found := daemons.find(run_dir, PrimaryStatus, guest):
         return not _is_peer(found[1], host) and _is_same_host(host, socket.gethostname())
     if (standby := daemons.find(run_dir, ReplicaStatus, guest)) and standby[1].peer_connected:
@@ -162,7 +162,9 @@ def _unfit_primary(run_dir: Path, guest: str) -> DaemonEntry | None:
 
 
 def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None:
-    """Return this host's membership; None if it has none, or if a primary here protects the guest in a pair."""
+    """Return this host's cluster membership, for a switchover of `guest`. Return None if the guest is to be moved as in
+    a pair: the host is in no cluster, or a primary here protects the guest outside the cluster.
+    """
     membership = Membership.load(state_dir)
     if membership is None and (found := daemons.find(run_dir, PrimaryStatus, guest)):
         membership = Membership.load(Path(found[0].state_dir))  # the daemons may have another --state-dir

@@ -33,8 +33,8 @@ _HOST_OPTIONS: Final = ("run_dir", "state_dir", "config")  # they locate this ho
 
 
 def forward(args: argparse.Namespace, words: Sequence[str]) -> int | None:
-    """Forward a command to the guest's owner or standby, as its declaration requires, and return its exit code. Returns
-    None if the caller is to run it on this host.
+    """Forward a command to the guest's owner or standby, whichever the command must run on, and return its exit code.
+    Returns None if the caller is to run it on this host.
 
     Raises WrongHostError if the operator must run it there, and ClusterError if that host is unreachable.
     """

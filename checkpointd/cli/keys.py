@@ -82,8 +82,8 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _require_no_replica(state_dir: Path, peer: str) -> None:
-    """Refuse the removal of `peer`'s key with KeyFileError if this host may have any replica in a pair. Ownership
-    records do not show whether `peer` is its primary, which the secondary would fence once its key is removed.
+    """Before the key of `peer` is removed, raise KeyFileError if this host may have a replica of any guest of a pair.
+    If `peer` runs that guest, which the records do not show, the removal would get it fenced and cause a failover.
     """
     records = (record for store in OwnershipStore.all_in(state_dir) for record in store.records())
     if guests := [each.display_name for each in records if each.has_replica and each.arbiter is ArbiterKind.PAIR]:

@@ -227,7 +227,7 @@ def describe(content: Content) -> dict[str, object]:
 
 
 def describe_body(record: Record) -> dict[str, object]:
-    """Return details of a record's content, for the record types where they are useful."""
+    """Return the main fields of a migration stream record's body, such as its vCPU ID; {} for other record types."""
     try:
         if record.layer is Layer.LIBXL:
             return describe_libxl(record)

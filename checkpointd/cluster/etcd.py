@@ -223,7 +223,7 @@ class Voter:
 
 
 class EndpointError(Exception):
-    """One member has failed a request."""
+    """A request to one member of etcd has failed."""
 
     def __init__(self, code: ProblemCode, detail: str, *, slow: bool = False) -> None:
         super().__init__(detail)
@@ -238,7 +238,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 class Endpoint:
-    """The connections to one member. Thread-safe. Requests raise EndpointError, at the latest after `timeout` s."""
+    """The connections to one etcd member. Thread-safe. Requests raise EndpointError, after at most `timeout` s."""
 
     def __init__(self, url: str, certificates: Path | None, timeout: float) -> None:
         try:
@@ -291,7 +291,7 @@ class Endpoint:
             raise self._classify(error) from error
 
     def status(self) -> tuple[str, bool]:
-        """Return the member's cluster ID, and whether it is the leader."""
+        """Return the etcd member's cluster ID, and whether it is the leader."""
         try:
             status = self._client.status()
             return _reply(status).cluster_id, status.get("leader") == status["header"]["member_id"]
@@ -458,7 +458,7 @@ class EtcdClient(Closing):
 
     def _attempts(self, failures: Mapping[str, EndpointError]) -> Iterator[tuple[int, Endpoint]]:
         """Yield each etcd member with its index, in the order to try. The caller adds each error to `failures`, by URL.
-        If none is a lost quorum, one member that was too slow is yielded again with a longer timeout.
+        Last, unless a member has reported a lost quorum, one that was too slow is yielded again with a longer timeout.
         """
         members = list(enumerate(self._members))
         first = self._first

@@ -54,9 +54,8 @@ def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | 
 
 
 def obstacle_after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
-    """Return why the host `survivor` could not write to etcd after the loss of the host `lost`, with its etcd members
-    and any routes through it, and the remedy; None if `survivor` could still write. Both hosts must list the same
-    members.
+    """Return (reason, remedy) if the host `survivor` could not write to etcd after the loss of the host `lost`, and
+    otherwise None. The etcd members on `lost` and the routes through it are lost too. Both must list the same members.
     """
     return _after_loss(lost, survivor) or _after_loss_of_routes(lost, survivor)
 

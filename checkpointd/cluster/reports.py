@@ -115,7 +115,7 @@ class VolumeReport:
 
 
 class CopyState(StrEnum):
-    """The condition of a stopped guest's volumes on one host. The members are ordered, and the worst counts."""
+    """The condition of a stopped guest's volumes on one host, worst first. A copy has that of its worst volume."""
 
     MODIFIED = "modified"  # replaced or written to outside checkpointd
     UNAVAILABLE = "unavailable"  # incomplete, missing, unreadable or without evidence
@@ -248,7 +248,7 @@ class GuestReport:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Route:
-    """The IP addresses on which a connection from one host depends."""
+    """A host's route to one IP address of an etcd member: that address, and the first router on the way."""
 
     destination: str
     next_hop: str  # the first router; without one, the destination

@@ -199,7 +199,9 @@ def write(
     changes: Sequence[Clause],
     otherwise: Sequence[Clause] = (),
 ) -> etcd.Reply:
-    """Apply `changes` if all `conditions` are true. Every write must use this function. Raises EtcdError."""
+    """Apply `changes` in etcd if all `conditions` are true, else `otherwise`. Every write must use this function, which
+    also changes the key LAST_WRITE, by which readers detect a restore. Raises EtcdError.
+    """
     mark = etcd.put(LAST_WRITE, secrets.token_hex(16).encode())
     with continuing("etcd may still apply the change, which then continues. Check `checkpointd status`."):
         return client.transaction(conditions, [*changes, mark], otherwise, cluster_id=cluster_id)
@@ -241,7 +243,7 @@ class ClusterStore(Closing):
         return self.client.health(self.membership.cluster_id)
 
     def cached(self) -> ClusterState | None:
-        """Return the last state that was read, or else the copy on disk, or else None. Does not use etcd."""
+        """Return the cluster's state as last read from etcd, or else its copy on disk, or else None. Sends nothing."""
         return self._state or read_copy(self.membership)
 
     def read(self, *, as_write: bool = False) -> ClusterState:
@@ -331,7 +333,7 @@ class ClusterStore(Closing):
         return self._replace(host_key(old.id), old, new)
 
     def remove_host(self, host: HostId) -> None:
-        """Remove a host for good. This has no condition, so that the host cannot prevent it."""
+        """Remove a host from the cluster permanently. The write is unconditional, so the host cannot prevent it."""
         self._write((), removal(host))
 
     def add_guest(self, uuid: str, guest: Guest) -> Guest:
@@ -415,8 +417,8 @@ class ClusterStore(Closing):
             log.warning("Cannot store the cluster ID in %s: %s.", self.membership.directory, error.strerror)
 
     def _save_copy(self, state: ClusterState) -> None:
-        """Replace the copy on disk. It is not synced, because a failover waits for this, and the copy is only a cache.
-        Commands write it too, so the temporary file has a unique name. Only a new removal is synced.
+        """Write `state` to this host's copy of etcd on disk, and durably record any newly removed host. The copy is not
+        synced, because it is only a cache and a failover waits for this call. An I/O error is only logged.
         """
         directory = self.membership.directory
         try:

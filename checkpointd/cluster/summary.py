@@ -88,7 +88,7 @@ class LearnerSummary:
 
     @property
     def note(self) -> str:
-        """The state of the copy, in one or more sentences."""
+        """A message for the operator on the progress or failure of the disk copy to the learner."""
         if self.problem:
             return f"The copy of the disks to {self.host} has stopped. {self.problem.message}"
         if self.state is LearnerState.CAUGHT_UP:
@@ -132,7 +132,9 @@ class GuestSummary:
 
     @property
     def is_safe(self) -> bool:
-        """Whether the guest needs no attention."""
+        """Whether the guest needs no attention: it is protected or stopped, without a split brain or a failed start. A
+        stopped guest of a cluster also needs two copies of its disks.
+        """
         if self.state is GuestState.STOPPED and self.arbiter is ArbiterKind.CLUSTER and len(self.copies) < 2:
             return False
         start_failed = self.detail is not None and self.detail.code == "start-failed"
@@ -140,7 +142,7 @@ class GuestSummary:
 
     @property
     def is_progressing(self) -> bool:
-        """Whether a sync or a change of host is in progress. A resync may block the output until it completes."""
+        """Whether a sync or a change of host is in progress. A blocked guest counts only while its primary resyncs."""
         primary = self.primary
         resyncing = primary and primary.state in _BEFORE_PROTECTION and not primary.peer_lost
         if self.state is GuestState.BLOCKED:
@@ -197,7 +199,7 @@ class ClusterSummary:
 
     @property
     def problems(self) -> Iterator[Problem]:
-        """Why no guest of the cluster can fail over."""
+        """Yield the problems that prevent every failover in the cluster: etcd without quorum, and a freeze."""
         if not self.etcd.quorum:
             message = "No guest of the cluster can fail over without etcd, and this host cannot write to it."
             yield Problem("no-quorum", f"{message} {self.etcd.error}")
@@ -265,7 +267,9 @@ def summarize(
 
 
 def _has_heartbeats(state: ClusterState, etcd: EtcdSummary) -> bool:
-    """Return whether a missing heartbeat shows that its host is down. Otherwise the reader may be the isolated one."""
+    """Return whether the heartbeats in `state` are current, so that a host without one counts as down. That requires
+    that etcd has quorum, and the cluster is not frozen.
+    """
     return etcd.quorum and not state.frozen
 
 
@@ -645,7 +649,9 @@ class _GuestView:
         return GuestState.PROTECTED, owner.problem  # such as a failed switchover
 
     def _failing_over(self, message: str) -> Verdict:
-        """Return the state and problem to show in a failover: normally `message`; `blocked` for a bad replica."""
+        """Return the state and problem to show during a failover. The problem is normally `message`. If the standby
+        reports its replica as suspect or its secondary VM as lost, the state is `blocked`, with that defect.
+        """
         status = self._secondary
         vm = status.secondary_vm if status and status.copy_to_promote != "disks" else None
         if status and (defect := status.suspect or (vm and vm.lost)):

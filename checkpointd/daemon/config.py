@@ -88,7 +88,7 @@ class DaemonOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentOptions(DaemonOptions):
-    """Options of the agent. It starts the daemons with the options in [primary] and [secondary]."""
+    """Options of the agent itself. The daemons that it starts use the tables [primary] and [secondary] instead."""
 
     role: ClassVar[str] = "agent"
 
@@ -154,7 +154,7 @@ class CommonOptions(DaemonOptions):
 
     @property
     def unsafe(self) -> list[str]:
-        """The unsafe options that are enabled, as flags. Status reports them."""
+        """The flags of the enabled --unsafe-* options, each of which disables a safety guarantee."""
         names = (name for name in self.__dataclass_fields__ if name.startswith("unsafe_"))
         return [f"--{name_of(name)}" for name in names if getattr(self, name)]
 

@@ -62,7 +62,9 @@ class ControlServer(Closing):
         self._thread.start()
 
     def _bind(self) -> int:
-        """Bind to a temporary name and rename it, which atomically replaces a stale socket. Return the inode."""
+        """Listen on the control socket, and return its inode number. The socket is bound to a temporary name and then
+        renamed, which atomically replaces a stale one.
+        """
         temporary = self.path.with_name(f".{self.path.name}.{os.getpid()}")
         temporary.unlink(missing_ok=True)
         with short_socket_path(temporary) as short:

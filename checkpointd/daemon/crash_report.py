@@ -45,8 +45,8 @@ class EventTrace:
         self._state = ""
 
     def record(self, event: object, instructions: Sequence[object], state: str, *, routine: bool = False) -> None:
-        """Record an event with its instructions, and the state after it. The event counts as routine if it leaves the
-        state unchanged, and either has no instructions or `routine` is set.
+        """Record an event with its instructions, and the state after it. An event that leaves the state unchanged, and
+        has no instructions or `routine` set, goes to a separate queue, so that it displaces no important event.
         """
         entries = self._routine[type(event)] if state == self._state and (routine or not instructions) else self._kept
         entries.append((self._count, time.time(), event, tuple(instructions), state))
@@ -81,7 +81,7 @@ class CrashReport:
             self.write("".join(traceback.format_exception(error)))
 
     def write(self, cause: str) -> None:
-        """Write the report. Thread-safe, and never raises, so that it cannot mask the original error."""
+        """Write the crash report to its file. Thread-safe, and never raises, so it cannot mask the original error."""
         try:
             lines = [f"checkpointd {__version__}, {utc(time.time())}", cause]
             lines.append(f"status: {json.dumps(codec.encode(self._status()), indent=1)}")

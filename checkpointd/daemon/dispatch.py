@@ -66,7 +66,9 @@ class Dispatcher:
     """Decodes requests, and calls their handlers. Thread-safe."""
 
     def __init__(self, handlers: Handlers, internal_error: type[CheckpointdError]) -> None:
-        """`internal_error` is the error that the caller gets if a handler raises an unexpected exception."""
+        """`handlers` maps each request class to the function that executes it. If one raises an unexpected exception,
+        the reply reports an error of the class `internal_error`.
+        """
         self._handlers = handlers
         self._kinds = {kind.__name__: kind for kind in handlers}
         self._internal_error = internal_error

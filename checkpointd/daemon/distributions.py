@@ -21,7 +21,9 @@ class Histogram:
     """A histogram without labels. Thread-safe."""
 
     def __init__(self, name: str, text: str, *, buckets: Sequence[float], registry: CollectorRegistry) -> None:
-        """`buckets`: the inclusive upper bounds in ascending order, without infinity."""
+        """Add the histogram `name` to `registry`, with `text` as its help. `buckets`: the inclusive upper bounds in
+        ascending order, without infinity.
+        """
         self._name, self._text, self._bounds = name, text, (*buckets, INF)
         self._counts, self._sum = [0] * len(self._bounds), 0.0
         self._lock = threading.Lock()
@@ -58,7 +60,7 @@ class PhaseSummary:
         registry.register(self)
 
     def observe(self, times_ns: Sequence[int]) -> None:
-        """Record one duration for each phase, in their order. A phase with 0 was not reached, and is not counted."""
+        """Record one run of the operation: `times_ns` has the duration of each phase, in order. A 0 is skipped."""
         with self._lock:
             for index, time_ns in enumerate(times_ns):
                 if time_ns:

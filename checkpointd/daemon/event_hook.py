@@ -58,7 +58,9 @@ class EventHook(Closing):
                 (self._state_dir / POSITIONS).unlink()
 
     def close(self) -> None:
-        """Stop following the history, and kill the program if it is running. The next agent passes that event again."""
+        """Stop running the operator's hook for new history events. A running hook is killed, and its event is passed to
+        the hook again when the agent next starts.
+        """
         self._closing = True
         self._poller.stop(CLOSE_TIMEOUT)
 
@@ -109,7 +111,7 @@ class EventHook(Closing):
         return ((file.name, line, event) for line in lines[start:] if (event := history.parse(line)))
 
     def _run(self, event: StateChange) -> bool:
-        """Run the program for one event, and log a failure. Return False only if close() has killed the program."""
+        """Run the operator's hook for one event, and log a failure. Return False only if close() kills the hook."""
         assert self._command, "the thread runs only with a command"
         fields = {"ROLE": event.role, "STATE": event.state, "CODE": event.code or "", "GUEST": event.guest}
         fields["TEXT"] = history.describe(event)
@@ -151,8 +153,8 @@ class EventHook(Closing):
             return {}
 
     def _store(self) -> None:
-        """Store durably the last history event of each file that the operator's hook has received. This does not use
-        util/atomic.py, which would take the disk space that is reserved for ownership records.
+        """Store durably how far the operator's hook has got in each history file, so that the next agent resumes there.
+        This avoids util/atomic.py, which would take the disk space that is reserved for ownership records.
         """
         new = self._state_dir / f"{POSITIONS}.new"
         with new.open("wb") as file:

@@ -40,8 +40,8 @@ class Probe:
         hung: Evidence,
         finish: Callable[[], None] = lambda: None,
     ) -> None:
-        """`name` names the thread. `interval` is the seconds between two tests. `hung` is the result of a test that
-        runs for longer than DEADLINE_NS. `finish` is called on the thread after the last test.
+        """Prepare a thread called `name` that runs `test` every `interval` seconds, and `finish` after the last test.
+        evidence() returns `hung` while a test has been running for longer than DEADLINE_NS.
         """
         self._name = name
         self._test = test
@@ -63,9 +63,11 @@ class Probe:
         self._poller.stop(CLOSE_TIMEOUT if (self._running_ns or 0) < DEADLINE_NS else 0)
 
     def evidence(self) -> Evidence:
-        """Return the result of the last test, or UNKNOWN if it was ok but is outdated. Return the constructor's `hung`
-        value once the current test has run for DEADLINE_NS. Call this at least once a second: that time is summed over
-        the calls, and long gaps between them count only in part.
+        """Return the result of the last test, or UNKNOWN if it was ok but is outdated. If the current test has run for
+        DEADLINE_NS, return the constructor's `hung` value instead.
+
+        Call this at least once a second. A longer gap between calls counts only in part as the test's running time, so
+        that a stall of this whole process is not taken for a hung test.
         """
         with self._lock:
             now_ns = self._clock()

@@ -117,7 +117,9 @@ class HistoryWriter(Closing):
         self._thread.start()
 
     def add(self, change: StateChange) -> None:
-        """Queue a change for writing, unless its `recorded` is False. Thread-safe and non-blocking."""
+        """Queue a state change for the history file, unless it is a repetition (`recorded` is False) or the queue is
+        full. Thread-safe and non-blocking.
+        """
         if change.recorded:
             with suppress(queue.Full):
                 self._queue.put_nowait(change)
@@ -235,7 +237,7 @@ def _latest(events: Iterable[StateChange]) -> list[StateChange]:
 
 
 def last_of(role: str, state_dir: Path) -> dict[str, StateChange]:
-    """Return this role's last event for each guest, by UUID. Empty if the history cannot be read."""
+    """Return, by guest UUID, the last history event that a daemon of `role` has recorded. Empty after a read error."""
     try:
         return {change.uuid: change for change in read(state_dir) if change.role == role}
     except OSError as error:

@@ -223,7 +223,7 @@ class _Server(socketserver.ThreadingTCPServer):  # http.server's subclass querie
                 self._evict(connection)
 
     def _evict(self, connection: socket.socket) -> None:
-        """Wake the thread that serves this connection, so that it closes it. The caller holds `_changed`."""
+        """Shut down a client's connection, which ends the thread that serves it. The caller holds `_changed`."""
         del self._since[connection]
         self._ending.add(connection)
         with suppress(OSError):  # the client has already disconnected

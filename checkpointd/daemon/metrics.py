@@ -113,7 +113,7 @@ class Metrics:
         self.registry = LabelledRegistry(self.labelled)
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
-        """Return a sample's `labels`. A subclass adds those that identify the daemon or the guest."""
+        """Return the labels to export with a sample: its own `labels`, to which a subclass adds others, like `role`."""
         return dict(labels)
 
     def describe_process(self) -> None:
@@ -433,7 +433,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._colo_rollback.observe(nanoseconds / NS)
 
     def paused(self, result: CaptureResult) -> None:
-        """Count a finished pause, whether or not it succeeded."""
+        """Record the duration, phase times and dirty pages of a checkpoint's pause, even if the checkpoint failed."""
         self._phases.observe(_phase_times_ns(result))
         if result.pause_ns:
             self._pause.observe(result.pause_ns / NS)

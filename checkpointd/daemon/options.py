@@ -121,7 +121,7 @@ class Options(Protocol):
         ...
 
     def contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
-        """Yield the field names of conflicting options, with the explanation."""
+        """Yield each conflict among these options, as the names of the fields involved and an error message."""
         ...
 
 

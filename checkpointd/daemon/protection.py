@@ -40,8 +40,8 @@ def worst(verdicts: Iterable[Verdict]) -> Verdict:
 
 
 def combined_verdict(primary: Verdict, replica: Verdict) -> Verdict:
-    """Return the worse of the primary's and the secondary's verdicts on a guest. A verdict that only reports the peer
-    as not ready is ignored, because the peer's own verdict is available.
+    """Return the worse of the primary's and the secondary's verdicts on a guest, each a (guest state, problem). One
+    that only reports the peer as not ready is ignored, because the peer's own verdict is available.
     """
     indirect = STANDBY_NOT_READY.code, OWNER_NOT_READY.code
     direct = [each for each in (primary, replica) if not (each[1] and each[1].code in indirect)]

@@ -29,7 +29,7 @@ def sections() -> dict[str, str]:
 
 
 def names(section: str) -> list[str]:
-    """List the states, problem codes, alerts and exit codes that a section covers."""
+    """List the states, problem codes, alerts and exit codes that the text of a runbook `section` covers."""
     symptoms = " ".join(section.partition("\nSymptoms: ")[2].partition("\n\n")[0].split())
     exit_codes = re.findall(r"\d+", symptoms.partition("exit code ")[2])
     return list(dict.fromkeys([*re.findall(r"`(.*?)`", symptoms), *exit_codes]))

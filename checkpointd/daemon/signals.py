@@ -30,9 +30,9 @@ def handled(*numbers: signal.Signals, by: Callable[[int, object], None]) -> Iter
 def shutdown_on_signal(
     end: Callable[[], None], consequence: str, reload: Callable[[], None] | None = None
 ) -> Iterator[None]:
-    """Call `end` on SIGTERM and SIGINT, and log the signal with its `consequence`.
+    """Within the context, call `end` on SIGTERM and SIGINT, and log the signal with the text `consequence`.
 
-    SIGHUP calls `reload`, or is ignored. It may also mean a closed terminal, which must not end any protection.
+    SIGHUP calls `reload`, if given. It never calls `end`, because closing a terminal must not end any protection.
     """
 
     def act(number: signal.Signals) -> None:

@@ -100,8 +100,8 @@ class GuestStatus:
     def fault(self) -> Problem | None:
         """Why the guest is not protected although it should be, or None. `/readyz` and the metrics use this.
 
-        In a replication state that normally protects the guest, the result covers the fitness of both hosts and the
-        peer's readiness. In any other state, it is only this daemon's own problem, the field `not_ready`.
+        While the daemon's state is one that normally protects the guest, this may be an unfit host or a peer that is
+        not ready. In any other state, it is only this daemon's own problem, the field `not_ready`.
         """
         state, problem = self.verdict
         is_replicating = GUEST_STATES[self.state] is GuestState.PROTECTED
@@ -312,7 +312,7 @@ class OptionsStatus:
 
     @property
     def flags(self) -> str:
-        """The tuning options that differ from their defaults, formatted as command-line flags."""
+        """The primary's non-default tuning options as `--name=value` flags, or "the defaults" if it has none."""
         return " ".join(f"--{name}={text}" for name, text in self.in_effect.items()) or "the defaults"
 
     @property
@@ -450,8 +450,8 @@ class ReplicaStatus(GuestStatus):
 
     @property
     def failed_drill(self) -> DrillResult | None:
-        """The result of the last drill if it failed, and otherwise None. Also None outside the state `standby`, in
-        which alone a new drill could clear the failure.
+        """The result of the last drill if it failed, and otherwise None. A failure is reported only in the state
+        `standby`, because in other states the operator could not run a new drill to clear it.
         """
         drill = self.last_drill
         return drill if drill and drill.problem and self.state is SecondaryState.STANDBY else None

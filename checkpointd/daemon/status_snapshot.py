@@ -37,8 +37,8 @@ class StatusSource(Protocol[Status]):
         """Return a copy of `status`, which was published `age_ns` ago, with up-to-date durations and statistics."""
 
     def unpublished_problem(self) -> Problem | None:
-        """Return why the guest is not protected at this moment, or None. Unlike the snapshot's `not_ready`, the result
-        may come from the middle of a transition.
+        """Return why the guest is not protected, or None, from the driver's live state and not from its last snapshot.
+        The result may therefore come from the middle of a transition.
         """
 
 
@@ -56,7 +56,7 @@ class StatusSnapshot(Generic[Status]):
 
     @property
     def expires_ns(self) -> int:
-        """The time, by its own clock, after which the driver counts as hung unless it has published again."""
+        """The time on the driver's clock after which the driver counts as hung, unless it has published again."""
         return self.published_ns + self.peer_timeout_ns + HUNG_NS
 
     def read(self, now_ns: int, alarms: int) -> Self:
@@ -85,8 +85,8 @@ def is_protected(state: RoleState) -> bool | None:
 
 
 def protection_since(previous: StatusSnapshot[Status] | None, status: Status) -> float:
-    """Return the Unix time since which the guest's replication state has counted as protected, unprotected or neither
-    (see is_protected()). `status` is about to be published, and `previous` is the snapshot before it.
+    """Return the Unix time at which the guest last became protected, unprotected or not in need of protection, judged
+    by its replication state. `status` is about to be published, and `previous` is the snapshot before it.
     """
     if previous and is_protected(previous.status.state) is is_protected(status.state):
         return previous.protection_since

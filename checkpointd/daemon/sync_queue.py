@@ -31,7 +31,9 @@ def grant(uuid: str, requests: Mapping[str, SyncRequest], rate: int | None) -> S
 
 
 def rate_of(local: SyncGrant, remote: SyncGrant) -> int | None:
-    """Return the rate in bytes/s that both hosts' grants allow a full sync. 0: it must wait; None: unlimited."""
+    """Return the rate in bytes/s at which a full sync may run: the lower of those that the two hosts have granted. 0:
+    another sync is ahead in either host's queue, so this one must wait. None: unlimited.
+    """
     if local.ahead or remote.ahead:
         return 0
     return min(filter(None, (local.bytes_per_s, remote.bytes_per_s)), default=None)

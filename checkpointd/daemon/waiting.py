@@ -42,7 +42,9 @@ class Deadline:
         return self._timeout is not None and time.monotonic() - self._started >= self._timeout / SECOND
 
     def sleep(self, seconds: float, consequence: str) -> None:
-        """Sleep for `seconds`. If the timeout has expired, raise ProtectionLostError with `consequence` instead."""
+        """Sleep for `seconds` between two polls. If the command's --timeout has expired, raise ProtectionLostError
+        instead, with the sentence `consequence` in its message.
+        """
         if self._timeout is not None and self.has_expired:
             raise ProtectionLostError(f"Timed out after {format_duration(self._timeout)}. {consequence}")
         time.sleep(seconds)

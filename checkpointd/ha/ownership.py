@@ -98,7 +98,7 @@ class PeerAddress:
 
 
 class VolumeContent(StrEnum):
-    """What a volume contains."""
+    """The kind of data on a volume, such as the guest's own disk or a replica, as the ownership record lists it."""
 
     GUEST = "guest"  # the record's generations, written by the guest on this host
     REPLICA = "replica"  # the record's generations, written by the secondary; the last one may be incomplete
@@ -162,13 +162,13 @@ class FailoverRecord:
     domid: int | None = None  # from SEALED on: the new domain's
     generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for a relinquish
     _: KW_ONLY
-    handover: bool = False  # the old guest is paused, and may get the term back while this one never_ran
+    handover: bool = False  # the old guest is paused, and may be resumed while this one never_ran
     complete: bool = True  # of a claim: the copy here is known to have every write that the old guest has confirmed
     booted: bool = False  # the start gate has admitted a boot since, so the replica is older than the volumes
 
     @property
     def is_sealed(self) -> bool:
-        """Whether the domain `domid` has all of the epoch, and has not been allowed to run yet."""
+        """Whether the failover's new domain has all of the last acked epoch, and has not been allowed to run yet."""
         return self.phase is FailoverPhase.SEALED
 
     def is_of(self, record: Ownership) -> bool:
@@ -319,7 +319,7 @@ class Ownership:
         return self.arbiter is ArbiterKind.CLUSTER and (self.cluster_uuid, self.host) != (cluster_uuid, host)
 
     def is_past(self, arbiter: ArbiterKind, term: int) -> bool:
-        """Return whether the record has a term after `term` or another `arbiter`, so that their session is obsolete."""
+        """Return whether a session of `arbiter` in `term` is obsolete: `self` has another arbiter or a later term."""
         return self.arbiter is not arbiter or self.term > term
 
     @property
@@ -334,7 +334,10 @@ class Ownership:
 
     @property
     def pending_boots(self) -> tuple[EpochId, ...]:
-        """For a standby that is about to boot the guest from its disks, the epoch that they had reached; else empty."""
+        """The epoch that a standby's disks had reached when it claimed the guest without its memory, as a tuple.
+
+        It is empty if there was no such claim, and once the guest has booted from those disks.
+        """
         return boots_from_disks(tuple({each.generation for each in self.volumes}))
 
     @property
@@ -357,8 +360,8 @@ class Ownership:
         return bool((self.failover and self.failover.booted) or (self.term > term and self.domain))
 
     def has_not_taken_over(self, term: int) -> bool:
-        """Return whether the record proves that the guest has not run here since `term`, or that an operator has
-        discarded that run. A stale copy is no proof: the guest may have run here, and moved on to a third host.
+        """Return whether this record proves that the guest has not run on this host since `term`, or that an operator
+        has discarded that run. It is not enough that the copy here is stale: the guest may have run here and moved on.
         """
         if self.copy is not Copy.STALE or self.has_claim:
             return False
@@ -434,7 +437,9 @@ class Ownership:
         return self._next_generation(inherit=False)
 
     def diverged(self, conflict: Problem) -> Ownership:
-        """Return a new record with `conflict` and an unrelated history, for volumes that differ from their replica."""
+        """Return a new record for an owner whose volumes differ from their replica: it stores the split brain
+        `conflict`, and replaces the generations by a new one, so that no resync overwrites the other copy.
+        """
         return replace(self.with_unrelated_history(), conflict=conflict)
 
     def superseded(self) -> Ownership:
@@ -444,7 +449,7 @@ class Ownership:
     # ------------------------------------------------------------ as the secondary
 
     def with_peer_mode(self, *, colo: bool) -> Ownership:
-        """Return a new record that stores whether a pair's peer protects the guest in COLO mode. Unset in a cluster."""
+        """Return a new record that notes whether a pair's peer protects the guest in COLO mode. False in a cluster."""
         return replace(self, colo=colo and self.arbiter is ArbiterKind.PAIR)
 
     def standing_by(
@@ -647,8 +652,9 @@ class Ownership:
         return replace(record, up_to_date=False)._with_roles(THIS_HOST if self.is_owner else self._peer_address, None)
 
     def orphaned(self) -> Ownership:
-        """Return a pair's record with an unknown owner, for a host that leaves a cluster which may have given the guest
-        away. The copy here boots only after an override, and keeps its generations, which guard it from an overwrite.
+        """Return this record converted to a pair's with an unknown owner, for a host that leaves its cluster and may
+        have lost the guest to another host. The copy here then boots only after an override. It keeps its generations,
+        so that a resync overwrites it only if it is contained.
         """
         if self.arbiter is ArbiterKind.PAIR:
             return self
@@ -657,8 +663,8 @@ class Ownership:
     def in_term(self, term: int) -> Ownership:
         """Return the record with its term raised to `term`, or unchanged if it is in that term or a later one.
 
-        The owner and the standby stay: a message from the peer proves that a term is in use, but not that the peer's
-        copy may replace this one.
+        The owner and the standby stay: `term` comes from a message of the peer, which proves that a term is in use, but
+        not that the peer's copy may replace this one.
         """
         if term <= self.term:
             return self
@@ -842,7 +848,10 @@ class Ownership:
         return replace(self, volumes=result, removed_disks=removed)
 
     def _with_removed(self, known: Mapping[str, str]) -> Ownership:
-        """Return the record with the removed disks `known`, plus each unattached disk that still has a volume here."""
+        """Return the record with `removed_disks` set to `known`, which maps each removed disk to its last generation.
+
+        Any other disk that the guest no longer uses, but that still has a volume here, is added without a generation.
+        """
         left = (each.disk for each in self.volumes if each.disk_id and each.content not in TRACKED)
         return replace(self, removed_disks={**dict.fromkeys(left, _NO_GENERATION), **known})
 

@@ -87,7 +87,7 @@ class CheckReload(Request[None]):
 
 @dataclass(frozen=True)
 class Resize(Request[None]):
-    """Pause protection, and grow the guest's disks."""
+    """Make a primary end its session, grow the guest's disks to the size of their volumes, and start a new session."""
 
     outlasts_caller = True
 
@@ -270,7 +270,7 @@ class DaemonStatuses(Request[dict[str, list[Any]]]):
 
 @dataclass(frozen=True)
 class History(Request[list[StateChange]]):
-    """Return the host's events, oldest first."""
+    """Return the state changes in the host's history, such as failovers, oldest first."""
 
     guest: str | None = None  # only those of this name or UUID
 
@@ -359,7 +359,7 @@ class Convert(Request[str]):
 
 @dataclass(frozen=True)
 class DescribeGuest(Request[DomainInfo]):
-    """Describe a guest that runs on the host."""
+    """Return the DomainInfo of a guest that runs on the host."""
 
     name: str  # or its UUID or domain ID
     timeout = TOOLSTACK_TIMEOUT
@@ -387,7 +387,9 @@ class AddedDisks:
 
 @dataclass(frozen=True)
 class CheckAddedDisks(Request[AddedDisks]):
-    """Check on the guest's owner whether the start gate would accept the disks that `new` adds. Nothing changes."""
+    """Check on the guest's owner whether the start gate would accept the disks that the definition `new` adds to `old`.
+    Nothing changes.
+    """
 
     old: DomainInfo
     new: DomainInfo
@@ -407,7 +409,7 @@ class OccupiedVolumes(Request[str]):
 
 @dataclass(frozen=True)
 class CheckColo(Request[Problem | None]):
-    """Return why the host cannot protect the guest in COLO mode."""
+    """Return why the host cannot protect the guest in COLO mode, or None if it can."""
 
     info: DomainInfo
     timeout = TOOLSTACK_TIMEOUT
@@ -460,7 +462,7 @@ class PurgeResult:
 
 @dataclass(frozen=True)
 class PurgeVolumes(Request[PurgeResult]):
-    """Remove the volumes of the guest's replica. Fail unless `source` contains them."""
+    """Remove the volumes of the guest's replica. Fail unless `source`, the owner's copy, contains all their data."""
 
     uuid: Uuid
     source: SourceCopy

@@ -68,7 +68,7 @@ class Host:
 
     @property
     def after_boot(self) -> Host:
-        """Return this entry as of the host's next boot, which ends a shutdown's drain but not an operator's."""
+        """Return this entry as of the host's next boot: no longer drained, unless an operator has drained it."""
         return replace(self, drain=Drain.OPERATOR if self.drain in (Drain.OPERATOR, Drain.BOTH) else None)
 
     @property

@@ -69,7 +69,7 @@ class OwnershipStore:
         files: FileSystem = REAL,
         identify: Callable[[int], str] = file_id,
     ) -> None:
-        """`namespace`: for embedded guests, the name of their simulated host; None: the host is this machine.
+        """Locate the records in `state_dir`. `namespace`: the simulated host of embedded guests; None: this machine.
 
         `files` and `identify` access the file system. Tests replace them by a disk that crashes.
         """
@@ -93,7 +93,8 @@ class OwnershipStore:
     def load(self, uuid: str) -> Ownership:
         """Return a guest's record, or a blank one (term 0) if there never was one. Raises StateError.
 
-        If the file was removed, or restored from a backup, the result has Copy.UNKNOWN.
+        If the file was removed, or restored from a backup, the result has Copy.UNKNOWN: this host cannot tell whether
+        its copy of the guest has the latest writes.
         """
         path = self.path(uuid)
         updates = _updates(path)  # first, because update() writes it last
@@ -184,7 +185,9 @@ class OwnershipStore:
             raise StateError(f"{self.directory} cannot be synced: {error.strerror}. Check its file system.") from error
 
     def replace_damaged(self, uuid: str) -> None:
-        """Replace a guest's record by one with an unknown copy, if it is damaged. Raises StateError and OSError."""
+        """If a guest's record is damaged, replace it by a blank one that marks this host's copy as unknown, so that the
+        guest does not start without an override. Raises StateError and OSError.
+        """
         path = self.path(uuid)
         with self._locked(path):
             try:
@@ -206,7 +209,7 @@ class OwnershipStore:
         path.unlink(missing_ok=True)
 
     def reserve_epochs(self, uuid: str) -> range:
-        """Return epoch numbers that were never returned before and never will be again. Raises StateError."""
+        """Durably reserve a guest's next block of epoch numbers, and return it. None is reused. Raises StateError."""
         end = self.update(uuid, lambda record: replace(record, next_epoch=record.next_epoch + EPOCH_BLOCK)).next_epoch
         return range(end - EPOCH_BLOCK, end)
 
@@ -225,7 +228,7 @@ class EpochAllocator:
     """
 
     def __init__(self, records: OwnershipStore, uuid: str) -> None:
-        """Reserve the first numbers. Raises StateError."""
+        """Reserve the engine's first block of epoch numbers in the guest's ownership record. Raises StateError."""
         self._records = records
         self._uuid = uuid
         block = records.reserve_epochs(uuid)
@@ -333,7 +336,9 @@ class _RecordFile:
 
 
 def _encode(record: Ownership, file: str, update: int) -> bytes:
-    """Return the content of a record's file."""
+    """Return the content of an ownership record's file: a line of JSON, and its SHA-256. The JSON includes the file's
+    identity (`file`) and the number of this `update`, which reveal a restored or copied record.
+    """
     body = state_file.dumps(_RecordFile(record, file, update))
     return b"%s\n%s\n" % (body, hashlib.sha256(body).hexdigest().encode())
 

@@ -73,7 +73,7 @@ class AllowLists:
     storage: tuple[str, ...] = STORAGE_PATHS  # storage-paths
 
     def update(self, options: SecondaryOptions) -> bool:
-        """Take the lists from `options`, and return whether they have changed."""
+        """Replace the allowed settings and storage paths with those in `options`, and return whether they differ."""
         old = self.settings, self.storage
         self.settings, self.storage = options.allow_guest_settings or (), options.storage_paths
         return old != (self.settings, self.storage)
@@ -84,7 +84,7 @@ DEFAULT_LISTS = AllowLists()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnsafeOptions:
-    """The risks that the operator has accepted, one field per option."""
+    """The risks that the operator has accepted with the --unsafe-* options, and this host's allow lists."""
 
     disk: bool  # --unsafe-disk: writable disks, which are not replicated
     output: bool  # --unsafe-output: vifs whose output cannot be buffered
@@ -94,8 +94,8 @@ class UnsafeOptions:
 
     @classmethod
     def of_host(cls, options: SecondaryOptions) -> UnsafeOptions:
-        """Return the risks that the agent, or another process that acts for other hosts, accepts. The allow lists and
-        --unsafe-untested-xen come from `options`. Unsafe disks and unsafe output are never accepted.
+        """Return the UnsafeOptions for a process that handles other hosts' guests, such as the agent. The allow lists
+        and --unsafe-untested-xen come from `options`. Unsafe disks and unsafe output are never accepted.
         """
         lists = AllowLists(options.allow_guest_settings or (), options.storage_paths)
         return cls(disk=False, output=False, untested=options.unsafe_untested_xen, lists=lists)
@@ -147,8 +147,8 @@ class EngineSupervisor(Protocol):
         ...
 
     def report_failure(self) -> None:
-        """Report to the secondary, also after Domain.close(), that the engine is exiting on an internal error. Without
-        this report the secondary would fence this host.
+        """Report to the secondary that the engine is exiting on an internal error, so that the secondary does not fence
+        this host. May also be called after Domain.close().
         """
         ...
 
@@ -192,7 +192,7 @@ class Disks(Protocol):
 
     def watch(self) -> None:
         """Start to log every write of the guest. Call WriteLog.start() first. On return, all earlier, unlogged writes
-        have completed, so read() includes them, and the write log has marked their regions. A resync's copy()
+        have completed, so read() includes them, and the write log has marked their regions. Any copy() in progress
         continues. Raises HypervisorError.
         """
         ...
@@ -222,8 +222,9 @@ class Disks(Protocol):
     def io_error(self) -> Problem | None:
         """Return an I/O error of one of the guest's volumes, or None. Never blocks. Raises HypervisorError.
 
-        If `retries_errors` is false, the guest may have received the error. In that case no earlier error is missed,
-        except during a resync, and an error is returned until WriteLog.clear_failed(), even to a later engine.
+        If `retries_errors` is false, the guest may have received the error. The result then covers every error before
+        this call, except during a resync. Each call returns the error again, even in a later engine, until
+        WriteLog.clear_failed().
         """
         ...
 
@@ -235,7 +236,7 @@ class Disks(Protocol):
 
 
 class SuspendState(Enum):
-    """The outcome of a suspend request that the guest has acknowledged, but that a checkpoint no longer waits for."""
+    """Whether a guest is running, still suspending or suspended, after a checkpoint has stopped waiting for it."""
 
     RUNNING = auto()  # it has refused the request, or there is none
     PENDING = auto()  # it is still trying to suspend, and its tasks may be frozen
@@ -305,7 +306,9 @@ class Domain(Protocol):
         ...
 
     def suspends_itself(self) -> bool:
-        """Return whether the guest's kernel is known to take part in each suspend. Thread-safe; never blocks."""
+        """Return whether the guest's kernel is known to suspend itself on request, as with PV drivers, instead of being
+        stopped by the hypervisor. Thread-safe; never blocks.
+        """
         ...
 
     @property
@@ -398,7 +401,9 @@ class Backend(Protocol):
         ...
 
     def connect(self, run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:
-        """Connect to this host's hypervisor. `namespace` applies only to embedded guests. Raises HypervisorError."""
+        """Connect to this host's hypervisor. `namespace`: the group of embedded guests that counts as this host; Xen
+        ignores it. Raises HypervisorError.
+        """
         ...
 
     def blocked_outputs(self, run_dir: Path, served: Container[str]) -> Iterator[BlockedOutput]:
@@ -628,7 +633,7 @@ class Hypervisor(Protocol):
         ...
 
     def free_memory(self) -> int:
-        """Return the bytes that are available to the replica of a further guest. Raises HypervisorError."""
+        """Return the bytes of memory that are available for another guest's replica. Raises HypervisorError."""
         ...
 
     # ------------------------------------------------------------ replicas
@@ -645,9 +650,9 @@ class Hypervisor(Protocol):
         ...
 
     def adopt_orphans(self, failover_log: FailoverLog) -> Mapping[str, MapPages]:
-        """Destroy the secondary VMs that earlier secondary processes have left, and find the memory of their replicas.
-        Returns, by UUID, a function that retains that memory for reuse. The caller must call each function, or the
-        memory is never freed.
+        """Find the replica memory that earlier secondary processes have left, and destroy their secondary VMs. Returns,
+        by UUID, a function that retains a replica's memory for reuse. The caller must call each function, or the memory
+        is never freed.
 
         The domain of an unfinished failover is left to Restorer.resume(). Call this before any guest has a Restorer.
         Logs errors.
@@ -681,7 +686,7 @@ class Hypervisor(Protocol):
         ...
 
     def attachments(self, info: DomainInfo) -> tuple[Attachment, ...]:
-        """Return how the guest is connected to its clients on this host, or would be after a failover."""
+        """Return the guest's network attachments on this host, such as its bridges, now or after a failover."""
         ...
 
     def require_allowed(self, info: DomainInfo, *, resolve: bool = True) -> None:
@@ -775,7 +780,7 @@ class RetainedMemory(Protocol):
 
     @property
     def size(self) -> int:
-        """The size of the retained pages in bytes, before move_to() is called."""
+        """The size of the retained pages in bytes. Valid until move_to() starts to move them into a replica."""
         ...
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[Sequence[range]]:
@@ -799,7 +804,7 @@ class RetainedMemory(Protocol):
         ...
 
     def close(self) -> None:
-        """Drop the reference to the pages that were not moved. Call it once. May block. Never raises."""
+        """Release the retained pages that move_to() has not put in a replica. Call once. May block. Never raises."""
         ...
 
 
@@ -1002,11 +1007,11 @@ class Restorer(Protocol):
         ...
 
     def unverified(self, info: DomainInfo) -> list[str]:
-        """List the requirements of start() that cannot be tested in advance. Performs no I/O."""
+        """List what this host needs to start the guest from its replica, but cannot test first. Performs no I/O."""
         ...
 
     def problem(self) -> Problem | None:
-        """Return why start() may fail although the replica is complete, such as a lost domain until it is replaced."""
+        """Return why start() may fail although the replica is complete, such as a destroyed domain; otherwise None."""
         ...
 
     def purge(self, uuid: str) -> None:

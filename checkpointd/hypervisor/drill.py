@@ -56,7 +56,7 @@ class DrillCopy(Protocol):
     """
 
     def create(self) -> None:
-        """Build the copy, without running it."""
+        """Build the drill's isolated copy of the guest, without its pages, and without running it."""
         ...
 
     def write(self, pfns: Sequence[int], data: bytes) -> None:

@@ -20,8 +20,8 @@ def choose_backend(wanted: str) -> Backend:
 
 
 def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: UnsafeOptions | None = None) -> Hypervisor:
-    """Connect to the hypervisor of choose_backend(). `allow`: the risks that the operator has accepted; None: no risks.
-    Raises HypervisorError.
+    """Connect to the hypervisor named `wanted`, or with "auto" to the detected one. `namespace` applies only to
+    embedded guests. `allow`: the risks that the operator has accepted; None: no risks. Raises HypervisorError.
     """
     allow = allow or UnsafeOptions(disk=False, output=False, untested=False)
     return choose_backend(wanted).connect(run_dir, namespace, allow)

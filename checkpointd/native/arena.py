@@ -18,7 +18,7 @@ class Arena:
     """A reusable buffer for the pages and registers of one epoch or pre-copy iteration (csrc/arena.h).
 
     pause() and precopy() fill the arena. The properties return read-only views of it, valid until it is filled again.
-    It cannot be filled again until the caller has cleared `carried`, the bitmap of its unacknowledged pages.
+    Before a refill, the caller must clear `carried`, the argument in which those calls mark the arena's pages.
     """
 
     def __init__(

@@ -27,8 +27,8 @@ def pass_program() -> int:
 
 
 def return_program(guest: int) -> int:
-    """Load the program that redirects frames written to a tap to the ingress of the interface with the index
-    `guest`.
+    """Load the eBPF program that returns released frames from a tap to the ingress of the guest's interface. `guest` is
+    that interface's index. Returns the program's descriptor.
     """
     return _load(lib.ck_redirect_return, guest)
 
@@ -44,7 +44,7 @@ def to_host_program() -> int:
 
 
 def count_tcx_programs(guest: int) -> int:
-    """Return the number of tcx programs that run before the filters of the interface `guest`. Raises OSError."""
+    """Return how many eBPF programs on the tcx hook precede the tc filters of interface `guest`. Raises OSError."""
     found = lib.ck_redirect_count_tcx(guest)
     if found < 0:
         raise OSError(-found, os.strerror(-found))

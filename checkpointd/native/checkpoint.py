@@ -91,7 +91,7 @@ class CaptureResult:
 
     @property
     def problem(self) -> Problem | None:
-        """Why the capture has failed, or None. Also None if the pages did not fit the arena, which needs pre-copy."""
+        """Why the capture has failed. None if it has succeeded, or if its pages merely did not fit the arena."""
         status = min(self.status, 0) or self.resume_status
         if not status:
             return None

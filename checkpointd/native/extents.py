@@ -32,7 +32,7 @@ class Runs(NamedTuple):
             at += length
 
     def without_first(self) -> Runs:
-        """Return all ranges except the first. Their data is not copied."""
+        """Return all ranges except the first, as a view that shares their data."""
         return Runs(self.data[self.lengths[0] :], self.offsets[1:], self.lengths[1:])
 
     def zero_blocks(self, block: int) -> list[tuple[int, int]]:

@@ -91,7 +91,9 @@ class Mappings:
         lib.ck_mappings_set_replica(self.handle, view)
 
     def reset_replica_pages(self) -> None:
-        """Undo set_replica_pages(), because the replica has changed and may now have any page."""
+        """Discard the list of the replica's pages from set_replica_pages(), because the replica may now have any
+        page.
+        """
         lib.ck_mappings_reset_replica(self.handle)
 
     def invalidate_all(self) -> None:

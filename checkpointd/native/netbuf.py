@@ -32,7 +32,7 @@ class NetBuffer:
 
     @property
     def table(self) -> int:
-        """Address of the `struct ck_output` (csrc/output.h), valid until close()."""
+        """Address of the `struct ck_output` (csrc/output.h) with which a pause ends an epoch. Valid until close()."""
         return int(ffi.cast("uintptr_t", lib.ck_netbuf_output(self._netbuf)))
 
     @property

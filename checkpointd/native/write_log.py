@@ -157,7 +157,7 @@ class WriteLog:
         self._state.lease_end_ns = 0
 
     def start(self) -> None:
-        """Discard all records and start logging. Raises NativeError if the writer is stalled."""
+        """Discard all records and start logging the guest's writes. Raises NativeError if the logging process hangs."""
         _check(lib.ck_write_log_start(self._log, round(WRITER_TIMEOUT * 1e9)))
 
     def stop(self) -> None:
@@ -165,7 +165,7 @@ class WriteLog:
         lib.ck_write_log_stop(self._log)
 
     def close_epoch(self) -> int:
-        """Close the open epoch while the guest runs, and return its number. A pause does the same through `table`."""
+        """End the log's current epoch without pausing the guest, and return its number. Later writes go to the next."""
         closed = ffi.new("uint64_t *")
         table = lib.ck_write_log_output(self._log)
         table.close(table.self, closed)
@@ -186,7 +186,7 @@ class WriteLog:
         return pieces, int(lib.ck_write_log_taken(self._log))
 
     def reclaim(self, mark: int) -> None:
-        """Free the records that take() returned up to this mark. Their views become invalid."""
+        """Free the log's records up to `mark`, a position that take() has returned. Their views become invalid."""
         lib.ck_write_log_reclaim(self._log, mark)
 
     @property
@@ -213,7 +213,7 @@ class WriteLog:
 
     @sessions.setter
     def sessions(self, sessions: Sequence[int]) -> None:
-        """Store the first CK_SESSIONS of these session IDs, and drop the others."""
+        """Store the IDs of the sessions that have used this log, the current one first. Only CK_SESSIONS are kept."""
         self._state.sessions = [*sessions, *[0] * lib.CK_SESSIONS][: lib.CK_SESSIONS]
 
     @property
@@ -222,7 +222,7 @@ class WriteLog:
         return max(0, self._state.copy_left - self._state.copy_stop)
 
     def pause_copy_at(self, left: int) -> None:
-        """Make the resync copy pause once only `left` bytes of it remain. 0: never pause."""
+        """Make a resync stop copying disk content into the log once only `left` bytes remain. 0: no such limit."""
         self._state.copy_stop = left
 
     def mark_lost(self) -> None:
@@ -248,7 +248,7 @@ class WriteLog:
 
     @property
     def refused_reads(self) -> int:
-        """How many reads the NBD server has rejected. The mirror sends it only reads that failed on the volume."""
+        """The number of the guest's reads that have failed on a volume, and were then refused by the NBD server."""
         return int(self._state.refused_reads)
 
     @property

@@ -27,10 +27,11 @@ REAL: Final = cast("FileSystem", os)
 
 
 def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, files: FileSystem = REAL) -> None:
-    """Replace a file atomically and durably. `data` may be a function of the new file's descriptor. Raises OSError.
+    """Replace a file atomically and durably. `data` is the content, or a function that computes it from the new file's
+    descriptor. Raises OSError.
 
     The steps are: write a temporary file, fsync it, rename it over the file, fsync the directory. On a full file
-    system, the temporary file is taken from the reserved space, if the directory has any.
+    system, a preallocated spare file (reserve.py) serves as the temporary file, if there is one.
     """
     path = str(directory / name)
     truncate = True
@@ -50,7 +51,7 @@ def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, fil
 def put_volatile(path: Path, data: bytes) -> None:
     """Replace a file below the run directory atomically. Raises OSError.
 
-    Missing directories are created, if necessary in the reserved space, but are not synced.
+    Missing directories are created, but not synced. On a full file system, spare files (reserve.py) supply the space.
     """
     if not path.parent.is_dir():
         reserve.make_directory(path.parent)

@@ -47,12 +47,14 @@ def unknown(name: str, code: ProblemCode, message: str, hint: str) -> CheckResul
 def refused(
     name: str, code: ProblemCode, message: str, hint: str, error: type[CheckpointdError] = CheckpointdError
 ) -> CheckResult:
-    """Return the result of a failed check `name`. It has the exit code of `error`, which the primary would raise."""
+    """Return the result of the failed check `name`, with the exit code of `error`, the exception that the primary would
+    raise for the same fault.
+    """
     return CheckResult(name, Verdict.REFUSED, code, message, hint, error.exit_code)
 
 
 def failed(name: str, error: CheckpointdError) -> CheckResult:
-    """Return the refusal for the check `name`, which could not be completed because of `error`."""
+    """Return a failed result for the check `name`, which could not be completed because of `error`."""
     return refused(name, problem_of(error).code, str(error), "", type(error))
 
 

@@ -72,7 +72,9 @@ class CodecError(ValueError):
 
 
 def serializable(cls: type[T]) -> type[T]:
-    """Mark a class whose annotations the codec evaluates, so that ruff keeps their imports out of TYPE_CHECKING."""
+    """Mark a class that the codec encodes; this has no effect at run time. The codec evaluates the class's annotations,
+    and the mark stops ruff from moving their imports under TYPE_CHECKING.
+    """
     return cls
 
 
@@ -158,7 +160,9 @@ class EncodedAs:
 
 
 def encode(value: object, annotation: Any = Any) -> Any:
-    """Return `value` as JSON values. `annotation` is needed only for a union or an Annotated type at the top level."""
+    """Convert `value` to the dicts, lists and scalars of its JSON form. `annotation`, the declared type of `value`, is
+    needed only if that is a union or an Annotated type.
+    """
     return _converter(annotation, False).encode(value)
 
 
@@ -291,7 +295,9 @@ def _encode_any(value: Any) -> Any:
 
 
 def _typed(encoder: Callable[[Any], Any], decoder: Callable[[Any], Any], *json_types: type) -> _Converter:
-    """Return a converter that passes only values of exactly these JSON types to `decoder`."""
+    """Return a converter of `encoder` and `decoder` that first checks the type of the data to decode, and raises
+    CodecError unless it is exactly one of `json_types`.
+    """
 
     def checked(data: object) -> Any:
         if type(data) not in json_types:

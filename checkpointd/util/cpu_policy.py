@@ -77,7 +77,7 @@ class CpuPolicy:
         return cls()
 
     def fits(self, host: CpuPolicy) -> bool:
-        """Return whether a host of the same vendor has each feature and each leaf of this CPU."""
+        """Return whether `host` offers every feature and CPUID leaf of this CPU. The vendors are not compared."""
         return not self.missing_on(host) and all(map(operator.le, self.leaves, host.leaves))
 
     def missing_on(self, host: CpuPolicy) -> dict[Register, int]:

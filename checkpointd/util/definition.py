@@ -35,7 +35,9 @@ class Definition:
 @serializable
 @dataclass(frozen=True, slots=True)
 class Conversion:
-    """What `protect --restart` does to a running guest that is not in the cluster yet."""
+    """The planned changes by which `protect --restart` makes a running guest suitable for protection, before it joins
+    the cluster: its new configuration, and whether it must be restarted.
+    """
 
     info: DomainInfo | None  # the guest afterwards, for the check of a standby; None: it cannot be converted
     changes: tuple[str, ...] = ()  # for the operator; empty: there is nothing to do

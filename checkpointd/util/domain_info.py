@@ -102,17 +102,19 @@ class HostIdentity:
 
     @property
     def is_machine(self) -> bool:
-        """Whether the host is an entire machine, as with Xen. The guest is then lost only with that machine."""
+        """Whether this identity names an entire machine, as for the host of a Xen guest, and not a single process."""
         return self.pid == 0
 
 
 def same_host(one: HostIdentity, other: HostIdentity) -> bool:
-    """Return whether both identify the same process. Their `control` is ignored: a guest's reboot changes it."""
+    """Return whether both identify the same process or machine. The path of the control socket is not compared, because
+    a guest's reboot changes it.
+    """
     return (one.boot_id, one.pid, one.start_time) == (other.boot_id, other.pid, other.start_time)
 
 
 def is_on(host: HostIdentity, where: HostIdentity) -> bool:
-    """Return whether `host` is the process `where` or, if `where` is a machine, any process on that machine."""
+    """Return whether `host` is the same process as `where`, or runs on the machine that `where` identifies."""
     if where.is_machine:
         return host.machine == where.machine
     return same_host(host, where)
@@ -145,7 +147,7 @@ class DomainInfo:
 
     @property
     def max_pages(self) -> int:
-        """The most pages of memory that the guest can have. Unlike `nr_pfns`, the guest cannot raise this number."""
+        """The most pages of memory that the guest can have. The guest cannot raise this, unlike the size of its p2m."""
         configured = self.config.get(MAX_PAGES)
         return max(self.ram_pages, configured if isinstance(configured, int) else 0)
 
@@ -196,7 +198,9 @@ class DomainInfo:
         same_series: bool = False,
         host_cpu: CpuPolicy | None = None,
     ) -> DomainInfo:
-        """Return this description with these values of `cpu`, `emulator`, `needs_same_series` and `host_cpu`."""
+        """Return a copy that records what a restore of the guest needs: the `cpu` features, the QEMU version
+        `emulator`, and whether QEMU must be of the `same_series`. `host_cpu`: the features of the guest's present host.
+        """
         new = {"cpu": cpu, "emulator": emulator, "same_series": same_series or None, "host_cpu": host_cpu}
         kept = {key: value for key, value in self.config.items() if key not in new}
         return replace(self, config=kept | {key: str(value) for key, value in new.items() if value is not None})
@@ -207,7 +211,7 @@ class DomainInfo:
 
     @property
     def max_pfns(self) -> int:
-        """The largest `nr_pfns` that is accepted for this guest."""
+        """The largest p2m, in page frames, that is accepted for this guest: twice its maximum memory, plus a margin."""
         return 2 * self.max_pages + P2M_SLACK
 
     @property
@@ -233,7 +237,7 @@ class DomainInfo:
         return int(self.config.get("term", 0))
 
     def in_term(self, term: int) -> DomainInfo:
-        """Return this description, with `promoted_term` set to `term`."""
+        """Return a copy that records `term` as the one in which a failover has started this embedded guest."""
         return replace(self, config={**self.config, "term": term})
 
 

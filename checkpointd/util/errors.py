@@ -145,7 +145,7 @@ class VolumeSizeError(HypervisorError):
 
     @classmethod
     def of(cls, path: str, size: int, disk: str, needed: int) -> VolumeSizeError:
-        """Return the error for the volume `path` of `size` bytes, whose `disk` has `needed` bytes."""
+        """Return the error that the volume `path` has only `size` bytes, but the guest's `disk` has `needed` bytes."""
         return cls(
             f"{path} on the secondary has {size} bytes, but the guest's disk {disk} needs {needed}. Grow it there: "
             f"`lvextend --size {needed}b {path}`, or for a raw file `fallocate --length {needed} {path}`."
@@ -181,7 +181,7 @@ class WrongHostError(CheckpointdError):
 
     @classmethod
     def of(cls, guest: str, role: str, host: str, words: Sequence[str]) -> WrongHostError:
-        """Return the error for the command line `words`, which works only on `host`, the guest's `role`."""
+        """Return the error that the command line `words` must run on `host`, the guest's owner or standby (`role`)."""
         return cls(
             f"This command works only on the {role} of {guest}. Nothing was changed. Run on {host}: `checkpointd "
             f"{shlex.join(words)}`"

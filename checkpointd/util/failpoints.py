@@ -49,7 +49,7 @@ class Rule:
     hits: int = 0
 
     def hit(self, name: str) -> bool:
-        """Count a hit of the point `name`, and return whether the rule triggers."""
+        """Record that the failpoint `name` was reached, and return whether this rule's actions are now due."""
         if self.after is not None and self.after.hits < self.after.at:
             self.after.hit(name)
             return False

@@ -71,7 +71,7 @@ UNKNOWN: Final = Evidence()
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A resource that has failed."""
+    """A failed resource of a host, such as its storage, and the problem that describes the failure."""
 
     resource: Resource
     problem: Problem
@@ -101,7 +101,7 @@ class Fitness:
 
     @property
     def fault(self) -> Fault | None:
-        """The first resource that has failed, with its problem; None: none has failed."""
+        """The first of the host's resources that has failed, with its problem; None: none has failed."""
         if self.ok:
             return None  # the usual case
         resources = self.by_resource().items()

@@ -22,12 +22,12 @@ class HighWaterMark(NamedTuple):
     path: Path
 
     def read(self, name: str) -> int:
-        """Return the number that write() has stored; 0: it was stored for another `name`, or there is none."""
+        """Return the number stored for the sequence `name`; 0: the file is missing, damaged or for another name."""
         stored, number = self.last()
         return number if stored == name else 0
 
     def last(self) -> tuple[str, int]:
-        """Return the name and the number of the last write(); ("", 0): there was none, or it is damaged."""
+        """Return the stored sequence name and its highest number; ("", 0): the file is missing or damaged."""
         with suppress(OSError, ValueError):
             line = self.path.read_bytes().partition(b"\n")[0] + b"\n"
             number, _, name = line.rpartition(b" ")[0].decode().partition(" ")

@@ -41,14 +41,14 @@ class JobQueue(Generic[Event_contra]):
     def submit(
         self, job: Callable[Arguments, Event_contra | None], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> None:
-        """Run `job` after all earlier ones. It returns None if it has nothing to report."""
+        """Run `job` on the thread after all earlier jobs, and queue the event that it returns, unless that is None."""
         self._queued.append(partial(job, *args, **kwargs))
         self._thread.submit(self._run_next)
 
     def run_inline(self, job: Callable[[], Result]) -> Result | None:
         """Run `job` on the calling thread, and return its event instead of queuing it. No other job may be running.
 
-        Returns None if the job was skipped after an earlier failure, or if it has raised. Its exception is then queued.
+        If `job` raises, its exception is queued and None is returned. After any failed job, `job` is skipped (None).
         """
         try:
             return None if self._failed else job()

@@ -162,7 +162,9 @@ def _stat(pid: int | str) -> list[bytes]:
 
 
 def identify(pid: int | None = None, control: str = "") -> HostIdentity:
-    """Return the identity of process `pid`, or of this one. Raises ProcessLookupError if it has ended."""
+    """Return the identity of process `pid`, or of this one. `control`: the path of its control socket, if any. Raises
+    ProcessLookupError if it has ended.
+    """
     pid = os.getpid() if pid is None else pid
     started = start_time(pid)
     if started is None:

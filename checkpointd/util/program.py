@@ -134,7 +134,9 @@ def _read(output: int) -> bytes:
 
 
 def _disarm_watchdog(process: subprocess.Popen[bytes]) -> None:
-    """End the process that would kill a successful program's group once this daemon dies, so its children survive."""
+    """End the watchdog of a program that has succeeded, so that the program's background children keep running. The
+    watchdog is a process that would otherwise kill the program's process group when this daemon dies.
+    """
     assert process.stdin is not None, "it is a pipe"
     with contextlib.suppress(BrokenPipeError), process.stdin as watchdog:
         watchdog.write(b"\n")

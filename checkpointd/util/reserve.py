@@ -21,7 +21,7 @@ FULL: Final = (errno.ENOSPC, errno.EDQUOT)  # no blocks, no inodes, or no quota
 
 
 def spares(root: Path) -> list[Path]:
-    """Return the spare files for the directories below `root`. Those of another user are ignored."""
+    """Return the spare files that reserve disk space for writes below `root`. Those of another user are ignored."""
     directory = root / DIRECTORY
     with suppress(OSError):
         if directory.lstat().st_uid == os.geteuid():
@@ -30,7 +30,9 @@ def spares(root: Path) -> list[Path]:
 
 
 def refill(root: Path, count: int) -> None:
-    """Create spare files below `root` until there are `count`, unless another process is doing so. Raises OSError."""
+    """Reserve disk space below `root` by creating spare files until there are `count`, unless another process is doing
+    so. Raises OSError.
+    """
     directory = root / DIRECTORY
     directory.mkdir(mode=0o700, exist_ok=True)
     with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as lock, suppress(BlockingIOError):
@@ -42,7 +44,9 @@ def refill(root: Path, count: int) -> None:
 
 
 def make_directory(directory: Path) -> None:
-    """Create a private directory and its parents. While there is no space, delete spare files. Raises OSError."""
+    """Create a private directory and its parents. On a full file system, delete the reserved spare files one by one
+    until that succeeds. Raises OSError.
+    """
     for spare in _spares_for(directory):
         try:
             return make_private_directory(directory)
@@ -58,8 +62,8 @@ def _spares_for(path: Path) -> list[Path]:
 
 
 def supply(path: Path) -> Iterator[Path]:
-    """At each iteration, move a spare file to `path` and yield its old name, so that the caller can retry a write to
-    `path` on a full file system.
+    """At each iteration, move a spare file, which reserves disk space, to `path` and yield its old name, so that the
+    caller can retry a write to `path` on a full file system.
 
     Each move frees the blocks of the previous one, so that content larger than one spare file eventually fits.
     """

@@ -36,7 +36,7 @@ class NewerStateError(StateError):
 
 
 def dumps(value: object) -> bytes:
-    """Return a dataclass or mapping as one line of JSON that begins with the version."""
+    """Encode a dataclass or mapping for a state file: one line of JSON that begins with the format's version."""
     return codec.dumps({_MEMBER: VERSION, **codec.encode(value)})
 
 

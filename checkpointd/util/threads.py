@@ -40,7 +40,7 @@ class JobThread:
         return threading.current_thread() is self._thread
 
     def submit(self, job: Callable[[], object]) -> None:
-        """Run `job` after all earlier ones, and keep the thread until close().
+        """Queue `job` to run after all earlier ones, starting the thread if necessary. The thread lasts until close().
 
         Raises RuntimeError after close(), or if no thread can be created. In the latter case the job stays queued, and
         runs before the next one.
@@ -122,7 +122,9 @@ class Poller:
         *,
         finish: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_error` receives each exception of `poll`, and `finish` follows the last poll. Both run on the thread."""
+        """Prepare a thread called `name` that repeats `poll`. On that thread, `on_error` is called with each exception
+        of `poll`, and `finish` is called after the last poll.
+        """
         self._poll, self._on_error, self._finish = poll, on_error, finish
         self._due = threading.Event()
         self._stopped = False
@@ -135,7 +137,7 @@ class Poller:
     def wake(self) -> None:
         """Make the thread call `poll` as soon as possible.
 
-        Several wake-ups during one call cause one more. Thread-safe.
+        Any number of wake-ups during a poll cause one further poll. Thread-safe.
         """
         self._due.set()
 

@@ -68,8 +68,8 @@ class BulkLink:
         is_stable: Callable[[str], bool] = lambda address: True,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`address` returns the secondary's IP address to use now, and `version` the protocol version (None: the
-        newest). `is_stable` returns whether probes show that the link to an address works reliably.
+        """Prepare the link without connecting. `address` returns the secondary's IP address to use now, and `version`
+        the protocol version (None: the newest). `is_stable` returns whether probes show that an address works reliably.
         """
         self._context = context
         self._endpoint = endpoint  # with the address of the current socket, once there is one
@@ -94,7 +94,9 @@ class BulkLink:
         self.problem: Problem | None = None  # why there is no connection
 
     def attach(self, events: EventQueue[Any], on_change: Callable[[], None]) -> None:
-        """Have `events` call `on_change` whenever maintain() and poll() are due. Call this before any other method."""
+        """Set the event loop `events` that watches this link's sockets. It calls `on_change` when they signal, and the
+        caller must then call maintain() and poll(). Call this before any other method.
+        """
         self._watcher = events, on_change
 
     def maintain(self, *, needed: bool = True, awaited: bool = False) -> None:
@@ -125,8 +127,8 @@ class BulkLink:
         return not self.problem
 
     def poll(self) -> int:
-        """Return the flags READABLE, if a message has arrived, and WRITABLE, if the socket accepts a message and the
-        unconfirmed bytes leave room for one.
+        """Return a bit mask, without blocking: READABLE if a message has arrived, and WRITABLE if the socket accepts a
+        message and another one fits within the limit of sent but unconfirmed bytes.
         """
         events = 0 if self._socket is None else int(self._socket.get(zmq.EVENTS))
         return events if self.unconfirmed + _MESSAGE_BYTES <= self._credit else events & READABLE
@@ -162,7 +164,9 @@ class BulkLink:
         return self._carried
 
     def confirm_all(self) -> None:
-        """Count all sent messages as confirmed. Call this when the secondary's reply shows that they have arrived."""
+        """Count all sent messages as received, so that they no longer use up the limit of bytes in flight. Call this
+        when a reply of the secondary shows that they have arrived.
+        """
         if self._pending and not self._pending[0].last.flags:  # a small part, which the ACK alone confirms
             self._measure(self._pending[0])
         self._pending.clear()

@@ -66,7 +66,9 @@ class FrameCodec:
         self._codecs: dict[int, ZstdCodec] = {kind: ZstdCodec(level) for kind, level in LEVELS.items()}
 
     def pack(self, kind: Kind, payload: BytesLike) -> bytes:
-        """Return the compressed form of a payload whose kind is in LEVELS. It may be longer than the original."""
+        """Return the payload of a COMPRESSED frame that carries `payload`, whose `kind` must be PAGES, DELTAS or
+        WRITES. The result may be longer than the original.
+        """
         return bytes([kind]) + self._codecs[kind].compress(payload)
 
     def unpack(self, payload: BytesLike) -> tuple[Kind, bytes]:

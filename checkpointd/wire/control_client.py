@@ -122,8 +122,8 @@ class ControlLink:
         return True
 
     def set_peer_timeout(self, timeout_ns: int) -> None:
-        """Set the primary's --peer-timeout. Thread-safe. Heartbeats are sent less often while replies are late, and
-        this timeout bounds their period.
+        """Pass the primary's --peer-timeout to the link. The link sends heartbeats less often while replies are late,
+        but keeps their period well below this timeout. Thread-safe.
         """
         self._session.peer_timeout_ns = timeout_ns
 
@@ -133,8 +133,9 @@ class ControlLink:
         self._wake.set()
 
     def progress(self, epoch: int, phase: int, count: int, ready_until_ns: int = 0) -> None:
-        """Set what the next heartbeats report about the epoch loop: its `epoch`, its state (`phase`) and its `count` of
-        steps. Until `ready_until_ns`, they also report that checkpoints complete. Thread-safe.
+        """Set what the next heartbeats report about the epoch loop: its `epoch`, its state (`phase`), and a `count`
+        that grows while it runs. Until the time `ready_until_ns`, they also report that checkpoints complete and output
+        is released, for the secondary's status. Thread-safe.
         """
         self._progress = LoopProgress(epoch, phase, count, ready_until_ns)
 
@@ -153,7 +154,9 @@ class ControlLink:
         return self._bulk.active.endpoint.host
 
     def has_failed(self, address: str) -> bool:
-        """Return whether one of the secondary's ports replies at another address, but not at this one. Thread-safe."""
+        """Return whether the link to `address` has failed: a port of the secondary answers probes at another address,
+        but not reliably at this one. Thread-safe.
+        """
         return any(address in group.failed for group in self._groups)
 
     def is_bulk_stable(self, address: str) -> bool:

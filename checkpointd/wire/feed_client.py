@@ -57,8 +57,8 @@ class FeedLink:
         version: int | None,
         has_moved: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`socket`: a dealer() for the bulk port, which close() closes. `has_moved` returns whether replication now
-        uses another address, so that this link has to be replaced.
+        """Wrap `socket`, a ZeroMQ DEALER for the secondary's bulk port, which close() closes. `has_moved` returns
+        whether replication now uses another address of the secondary, so that this link has to be replaced.
         """
         self.has_moved = has_moved
         self.socket = socket
@@ -103,7 +103,9 @@ class FeedLink:
         return self._sent_ns + WINDOW_TIMEOUT_NS if stuck else None
 
     def flush(self, now: int) -> None:
-        """Send queued records until the socket is full or the unconfirmed data reaches WINDOW. `now` is in ns."""
+        """Send queued records of the packet feed until the socket is full, or the data that the secondary has not
+        confirmed reaches the limit WINDOW. Data whose confirmation is overdue at `now` (ns) counts as lost.
+        """
         if (deadline := self.deadline) is not None and now >= deadline:
             self._pending.clear()
             self._since_request = self._unconfirmed = Volume()
@@ -154,8 +156,8 @@ class FeedLink:
         return True
 
     def _confirm(self, sequence: int) -> None:
-        """Count the sent frames up to `sequence` as confirmed. Does nothing if flush() has already counted them as
-        lost.
+        """Count the sent frames up to `sequence` as received by the secondary, which allows more to be sent. Does
+        nothing if the wait for this confirmation has already timed out.
         """
         while any(pending == sequence for pending, _ in self._pending):
             self._unconfirmed = self._unconfirmed.minus(self._pending.popleft()[1])

@@ -396,7 +396,7 @@ def unpack_frames(parts: Sequence[BytesLike]) -> BulkFrames:
 
 
 class Digester(Protocol):
-    """A session's digest key (section 5), which computes a 16-byte digest of data of any length."""
+    """The interface of a session's secret key, with which both hosts compute the 16-byte digests of payloads."""
 
     def digest(self, data: BytesLike, /) -> bytes: ...
 

@@ -152,9 +152,8 @@ class KeyStore:
         return frozenset([*own, *peers])
 
     def withdrawn(self) -> frozenset[bytes]:
-        """Return the revoked keys: those that this object has once read from a peer's key file, and that no such file
-        has now. Not thread-safe. A read error or a missing directory revokes no key, because that can get a host
-        fenced.
+        """Return the revoked keys, which this object has once read from a peer's key file, but no such file has now.
+        Not thread-safe. A read error or a missing directory revokes no key: a false revocation can get a host fenced.
         """
         with contextlib.suppress(KeyFileError):
             if (stamp := self.stamp()) != self._checked:
@@ -174,8 +173,8 @@ class KeyStore:
         return found.values()
 
     def names(self) -> list[str]:
-        """Return the names under which peers' keys are stored. A name that is an IP address exempts that address when a
-        flood of connections makes the secondary block unknown ones.
+        """Return the names under which peers' keys are stored. Some are IP addresses, from which the secondary still
+        accepts connections while it blocks unknown addresses during a flood.
         """
         return [name for each in (self._trusted, self._cluster) for name in _read_directory(each, lambda _: None)]
 

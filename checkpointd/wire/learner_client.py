@@ -98,9 +98,10 @@ class LearnerLink:
             self.wait(deadline)
 
     def wait(self, deadline_ns: int | None = None) -> None:
-        """Wait up to POLL_MS for one message from the learner, and record it as an ack or a reply. If none arrives,
-        raises WireError if a connection is lost, or if `deadline_ns` has passed and the last ack is older than
-        REPLY_NS.
+        """Wait up to POLL_MS for one message from the learner, and record it as an ack or a reply.
+
+        If none arrives, raises WireError if a connection is lost or the learner has timed out. It has timed out once
+        `deadline_ns` has passed, unless it has acknowledged a frame within the last REPLY_NS.
         """
         if self._cancel.is_set():
             raise SessionCancelledError

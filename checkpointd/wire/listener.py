@@ -99,7 +99,7 @@ class Listener(Closing):
     def _free_port(self) -> None:
         """Close the socket, and wait until libzmq has closed its listening sockets, which it does in the background.
 
-        The wait uses the existing monitor, so it works even if no descriptor is free.
+        The wait uses the socket's existing ZeroMQ monitor, so it works even if no descriptor is free.
         """
         self.socket.close()
         while self._monitor.poll(sockets.HANDSHAKE_MS) and sockets.next_event(self._monitor) == zmq.EVENT_ACCEPTED:
@@ -108,8 +108,8 @@ class Listener(Closing):
     def _listen(self, stack: ExitStack, address: str, *, absent_ok: bool) -> net.socket:
         """Make the ZeroMQ socket listen at `address` on a TCP socket that is created here, and return that TCP socket.
 
-        A listener created by libzmq would have the TOS byte set. Accepted connections inherit that byte but not the
-        queueing priority, and Linux derives the priority only when the byte changes: the replies would have none.
+        libzmq's own listener would have the TOS byte set. Accepted connections would inherit it without the queueing
+        priority, which Linux derives only when the byte changes. Replies would then be sent without priority.
         """
         family, host = net.AF_INET6 if ":" in address else net.AF_INET, sockets.bracketed(address)
         try:

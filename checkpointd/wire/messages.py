@@ -117,8 +117,8 @@ class _PackedBaseline(NamedTuple):
 
 
 def _pack_baselines(baselines: Mapping[int, Baseline]) -> dict[int, _PackedBaseline]:
-    """Compress each disk's bitmap of dirty regions for a message. To fit BITMAPS_MAX bytes in total, bitmaps are made
-    coarser, and then baselines are omitted.
+    """Compress the bitmap of dirty regions in each disk's baseline, for a message. If they exceed BITMAPS_MAX bytes in
+    total, their resolution is reduced, and a baseline that still does not fit is omitted.
     """
     packed, available = {}, BITMAPS_MAX
     compressed = baseline.compress_within((each.dirty for each in baselines.values()), BITMAPS_MAX)
@@ -235,7 +235,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """Asks which frames of a part are missing."""
+    """Asks the secondary which frames of a part it has not received, so that the primary can send them again."""
 
     epoch: int
     part: int
@@ -318,7 +318,7 @@ class Handover:
 
     epoch: Positive  # the last epoch that the secondary has acknowledged
     uuid: Uuid  # identifies the guest to a secondary that has no session, because it has restarted or failed over
-    # In a yield: what has failed on the primary's host, and how.
+    # In a yield, or after a later fault of its storage: what has failed on the primary's host, and how.
     resource: Resource | None = None
     problem: _Problem | None = None
 
@@ -334,7 +334,7 @@ class Handover:
 @serializable
 @dataclass(frozen=True, slots=True)
 class ColoRequest:
-    """States whether the secondary should run a secondary VM. It is repeated, and each one gets a ColoReport."""
+    """The primary's request to run a secondary VM, or none. It is repeated, and each gets a ColoReport."""
 
     # 0: no VM. Otherwise the number of the primary's attempt at COLO. A VM that has failed is created again only for
     # another attempt. A new session starts with 0.
@@ -354,7 +354,7 @@ class Settings:
 @serializable
 @dataclass(frozen=True, slots=True)
 class SyncRequest:
-    """Enters or keeps a full sync in a host's sync queue (daemon/sync_queue.py). Each repetition gets a SyncGrant."""
+    """Requests a place for a full sync in a host's sync queue, or renews it. The reply is a SyncGrant."""
 
     remaining_bytes: Count  # an estimate, which orders the queue; 0: the sync leaves it
     _: KW_ONLY
@@ -376,7 +376,9 @@ class LearnerHello:
     disks: DiskLineage
 
     def as_hello(self, first_epoch: int) -> Hello:
-        """Return an equivalent Hello, so that a learner can apply a standby's check before overwriting its volumes."""
+        """Return an equivalent Hello, so that a learner can run a standby's containment check, which decides whether
+        its volumes may be overwritten.
+        """
         return Hello(
             self.session,
             self.term,
@@ -490,7 +492,7 @@ class HeartbeatAck:
     count: int  # as in the heartbeat
     sent_ns: int  # as in the heartbeat
     committed_epoch: int | None  # the replica's epoch; None: there is no replica
-    synced_epoch: int = 0  # the last epoch of this session that has changed a disk and is on the volumes; 0: none
+    synced_epoch: int = 0  # the last epoch of this term that has changed a disk and is on the volumes; 0: none
     stalled: bool = False  # I/O to the secondary's volumes or journal hangs
     capacities: tuple[int, ...] = ()  # bytes of each volume, in the order of DomainInfo.disks; empty: they are closed
     ready: bool = False  # the secondary could fail over now; only for the primary's status
@@ -547,14 +549,18 @@ class EngineLostAck:
 
 @dataclass(frozen=True, slots=True)
 class NoReplica:
-    """Reports that the secondary has no replica to promote, so the primary can release output before the HelloAck."""
+    """Reports, ahead of a delayed HelloAck, that the secondary has no replica of the guest. No failover is then
+    possible, so the primary can release the guest's output without waiting.
+    """
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
 class ShutdownRequest:
-    """Reports that the secondary is shutting down, and requests an Invalidate, so that it may drop the replica."""
+    """Reports that the secondary is shutting down. It asks the primary to end protection with an Invalidate, after
+    which the secondary may drop the replica.
+    """
 
     session: int
 
@@ -562,7 +568,9 @@ class ShutdownRequest:
 @serializable
 @dataclass(frozen=True, slots=True)
 class ContentRequest:
-    """Requests checksums of the primary's volumes at the extents that the secondary has sampled. Precedes HelloAck."""
+    """Requests checksums of certain extents of the primary's volumes. Before it accepts a session, the secondary
+    compares them with its own, to check that overwriting its volumes loses no data.
+    """
 
     extents: _Extents  # offsets and lengths in bytes, by disk
 
@@ -691,7 +699,9 @@ class CheckReply:
 @serializable
 @dataclass(frozen=True, slots=True)
 class StartReply:
-    """The reply to a StartRequest: the secondary's objection to the start, or the disk extents it needs to decide."""
+    """The reply to a StartRequest: why the guest must not start on the requesting host, if the secondary objects, or
+    the extents of that host's disks whose checksums the secondary needs in order to decide.
+    """
 
     objection: _Problem | None = None  # its code is one of ha.start_rules.RefusalCode
     extents: _Extents = field(default_factory=dict)  # if not empty, repeat the request with their content

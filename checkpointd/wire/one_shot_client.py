@@ -66,7 +66,7 @@ class RequestConnection:
             self._socket.send_multipart(encode(message, session=session, term=0, version=self._version))
 
     def _decode(self, parts: list[bytes], session: int) -> Message | None:
-        """Decode a received message. Returns None if it replies to another request. Raises WireError."""
+        """Decode a reply. Return None if it is to another request, whose ID is not `session`. Raises WireError."""
         try:
             header, payload = unpack_message(parts, Channel.CONTROL_TO_PRIMARY)
             return decode_payload(header, payload) if header.session == session else None

@@ -31,7 +31,7 @@ class Span(NamedTuple):
 
 
 class ResumePoint(NamedTuple):
-    """What the secondary's volumes contain during a resync."""
+    """How far a disk resync has progressed: for each run of regions, up to which epoch the secondary has its writes."""
 
     session: int  # random and not 0; only the write log that has stored this number can interpret the epochs
     spans: tuple[Span, ...]  # they cover all regions, and their epochs do not increase

@@ -215,8 +215,8 @@ class ReplicationServer:
         """Receive bulk frames in batches: at least one, and more until they have used as much CPU time as the rest of
         this iteration of the server's loop.
 
-        `started_ns` is the thread's CPU time at the start of the iteration. With only one batch, a host that is short
-        of CPU time would spend it all on ticks and heartbeats.
+        `started_ns` is the thread's CPU time at the start of the iteration. With a fixed single batch, an overloaded
+        host would spend nearly all its CPU time on ticks and heartbeats, and replication would starve.
         """
         end_ns = 2 * thread_time_ns() - started_ns
         while self._receive(self._bulk, Channel.BULK_TO_SECONDARY, _BULK_BATCH) and thread_time_ns() < end_ns:
@@ -258,8 +258,8 @@ class ReplicationServer:
         return limit <= 0
 
     def _dispatch(self, peer: Peer, parts: Sequence[BytesLike], channel: Channel) -> None:
-        """Decode one message, and pass it to `on_control` or `on_bulk`. A heartbeat is kept for later delivery, and
-        replaces an undelivered one of its connection and session. Raises FrameError.
+        """Decode one message, and pass it to `on_control` or `on_bulk`. A heartbeat is deferred instead, so that of
+        several consecutive ones in a connection and session only the newest is delivered. Raises FrameError.
         """
         if channel is Channel.CONTROL_TO_SECONDARY:
             header, payload = unpack_message(parts, channel)
@@ -316,9 +316,7 @@ class ReplicationServer:
 
 
 def _peer(route: zmq.Frame, parts: list[zmq.Frame]) -> Peer:
-    """Return the peer that sent a message. Every message has a User-Id, the key that the authenticator has accepted in
-    the handshake.
-    """
+    """Return the peer that sent a message: its authenticated key, routing ID, address and protocol version."""
     user, address = parts[0].get("User-Id"), parts[0].get("Peer-Address")
     return Peer(str(user).encode("ascii"), route.bytes, str(address), versions.version_of(parts[0].buffer))
 

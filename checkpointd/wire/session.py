@@ -58,8 +58,8 @@ class ControlSession:
         storage_responds: Callable[[], bool] = lambda: False,
         awaits_storage: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`heartbeat_ns` is the time between two heartbeats. `fitness` and `storage_responds` supply the fields of
-        those names for each Heartbeat, and `awaits_storage` for each Hello.
+        """Start disconnected, with `heartbeat_ns` between two heartbeats. `fitness` and `storage_responds` supply the
+        fields of those names for each Heartbeat, and `awaits_storage` for each Hello.
         """
         self._fitness, self._storage_responds, self._awaits_storage = fitness, storage_responds, awaits_storage
         self._heartbeat_ns = self._period_ns = heartbeat_ns  # the usual time between two heartbeats, and the last
@@ -128,7 +128,7 @@ class ControlSession:
         self._connected = False
 
     def abandon_connection(self) -> None:
-        """Record that the caller closes the connection because timed_out() is true. This doubles the reply timeout."""
+        """Record that the caller closes the connection after a reply timeout, and double that timeout up to a limit."""
         self._connected = False
         self._set_timeout(2 * self._timeout_ns)
 
@@ -142,8 +142,9 @@ class ControlSession:
         return now - self._received_at >= self._timeout_ns
 
     def due(self, now: int, progress: LoopProgress) -> Hello | Heartbeat | None:
-        """Return the HELLO or heartbeat that must be sent `now`, or None. The caller reports its attempt to send with
-        sent() or blocked(), and repeats this call until it returns None.
+        """Return the HELLO or heartbeat that must be sent `now`, or None. A heartbeat carries the epoch loop's
+        `progress`. The caller reports its attempt to send with sent() or blocked(), and repeats this call until it
+        returns None.
         """
         if not self._connected or self._hello is None or self._refused:
             return None
@@ -179,7 +180,7 @@ class ControlSession:
                 self._heartbeat_at = now + self._period_ns
 
     def blocked(self, message: Hello | Heartbeat, now: int) -> None:
-        """Record that the socket did not accept the message, which makes it due again soon."""
+        """Record that `message` could not be sent, and schedule another attempt within one heartbeat period."""
         again = now + min(BLOCKED_RETRY_NS, self._heartbeat_ns)
         if isinstance(message, Hello):
             self._hello_at = again

@@ -63,7 +63,9 @@ def downgrade(document: dict[str, Any], kind: str, version: int) -> None:
 
 
 def upgrade(document: dict[str, Any], kind: str, version: int) -> None:
-    """Add the fields that `version` does not have to a JSON payload of that version, with their assumed values."""
+    """Convert a JSON message of this `kind` from an older protocol `version` in place, by adding each later field with
+    the value that is assumed for older peers.
+    """
     for parent, field in _missing_fields(document, kind, version):
         parent[field.path[-1]] = field.assumed
 

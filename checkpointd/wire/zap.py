@@ -105,7 +105,9 @@ class Authenticator:
         self._socket.send_multipart([_VERSION, request[1], code, text, user, b""])
 
     def _authenticate(self, request: Sequence[bytes]) -> tuple[bytes, bytes, bytes]:
-        """Return status code, text and User-Id for a request's domain, address, identity, mechanism and key."""
+        """Accept a ZAP `request` (domain, address, identity, mechanism, key) only if it has a trusted CURVE key. Return
+        the reply's status code (200 or 400), its text, and its User-Id, which is the accepted key.
+        """
         if len(request) != 5 or request[0] != ZAP_DOMAIN or request[3] != b"CURVE":
             self.denied += 1
             return b"400", b"denied", b""

@@ -1,4 +1,4 @@
-"""The forwarded output frames that wait for an output ack or a checkpoint. Pure; times are ns."""
+"""Tracks the guest's output frames in COLO while they wait for an output ack or a checkpoint. Pure; times are ns."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class WaitingFrames:
     def buffered(self, output_epoch: int, number: int, now: int) -> None:
         """Record that the guest's packet `number` in the output buffer's epoch `output_epoch` waits since `now`.
 
-        Numbers are skipped if records of the packet feed were lost.
+        `number` may have gaps between calls, if records of the packet feed were lost.
         """
         if output_epoch <= self._released:  # the ack has overtaken the record
             return
@@ -82,7 +82,7 @@ class WaitingFrames:
         return True
 
     def acked(self, closed: int, now: int) -> None:
-        """Record that an ack has released all output epochs up to `closed`."""
+        """Count the packets of all output epochs up to `closed` as released by a checkpoint, and stop tracking them."""
         self._released = closed
         self._opened_by = {base: opened for base, opened in self._opened_by.items() if opened > closed}
         for number in [number for number in self._epochs if number <= closed]:

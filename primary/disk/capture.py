@@ -58,7 +58,7 @@ class DiskCapture:
         run: Callable[[Callable[[], None]], None],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`arenas`: the most parts in flight. `run` executes calls that wait for storage, in order, on its thread."""
+        """Set up the capture of `disks` for up to `arenas` parts in flight. `run` runs blocking calls on a thread."""
         self._inheritance = InheritanceSender(disks.trackers, run)
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
@@ -90,12 +90,12 @@ class DiskCapture:
 
     @property
     def to_copy(self) -> int:
-        """The bytes that the disk resync has left. Not 0 until every region announced to the secondary is in a part."""
+        """The bytes that the disk resync still has to compare or copy. 0 only once all its regions are captured."""
         return self._resync.left or self._unsent.nbytes
 
     @property
     def finds_holes(self) -> bool:
-        """Whether the resync is still searching for holes, so that its size is not known yet."""
+        """Whether the resync is still searching for holes (zero regions that it can skip), so its size is unknown."""
         return self._resync.finds_holes
 
     @property
@@ -131,7 +131,9 @@ class DiskCapture:
         return self._disks.stall() is not None
 
     def start_session(self, peer: SyncedDisks | None) -> None:
-        """Start a session with a secondary whose disks are in the state `peer`; None: it has no usable disks."""
+        """Reset the state of disk replication for a new session, and determine where its resync starts from `peer`, the
+        state of the secondary's disks. None: it has no usable disks.
+        """
         stored = self._write_log.synced
         self._session = bytes.fromhex(peer.session) if peer else b""
         self._consistent = bool(peer and peer.epoch)
@@ -147,10 +149,10 @@ class DiskCapture:
         self._resume(peer.resume if peer else None)
 
     def _resume(self, point: ResumePoint | None) -> None:
-        """Set where the disk resync starts: at `point`, the secondary's stored progress, if it stems from this write
-        log. Otherwise the resync covers the writes after the write log's epoch `_since`.
+        """Choose where the disk resync starts. It continues from `point`, the progress that the secondary has stored,
+        if that was made with this write log. Otherwise it covers every region that may differ.
 
-        Each session gets a random number, so a write log that was restored or cloned does not recognize later points.
+        Each session gets a random number, so that a restored or cloned write log rejects a point of a later session.
         """
         regions = sum(map(self._write_log.regions, range(self._write_log.disks)))
         sessions, spans = self._write_log.sessions, [Span(regions, self._since)]
@@ -264,7 +266,7 @@ class DiskCapture:
         self._changed = False
 
     def synced(self, epoch: int) -> None:
-        """Store for the next engine that all epochs up to `epoch` are durable on the secondary."""
+        """Record that all epochs up to `epoch` are durable on the secondary, in the write log and the change logs."""
         done = [pair for pair in self._unsynced if pair[0] <= epoch]
         self._tracking.synced(epoch)
         if done and self._session:

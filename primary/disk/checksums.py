@@ -61,7 +61,7 @@ class RegionComparer:
         jobs: JobQueue[LocalChecksums],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`send` sends a request to the secondary. Pass the results of `jobs` to on_local()."""
+        """Set up the comparison: `send` sends requests, and `jobs` reads `disks`. Pass its results to on_local()."""
         self._disks = disks
         self._send = send
         self._jobs = jobs
@@ -127,7 +127,8 @@ class RegionComparer:
     def tick(self) -> None:
         """Repeat the requests for checksums or holes that the secondary has not answered in time.
 
-        Each gets a new number, because the secondary verifies a region that is skipped against its latest reply.
+        A repeated request gets a new number, so that a late reply to the old one is ignored. The secondary accepts the
+        skipping of a region only for the checksum in its latest reply.
         """
         now = self._clock() / 1e9
         for number, pending in [*self._pending.items()]:

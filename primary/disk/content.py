@@ -38,7 +38,7 @@ class ContentResponder:
         jobs: JobQueue[LocalChecksums],
         control: ControlLink,
     ) -> None:
-        """`volumes` are the guest's, by disk. They are read, and the reply is sent, on the thread of `jobs`."""
+        """Prepare to answer requests for checksums of `volumes` (by disk). The thread of `jobs` reads and replies."""
         self._records = records
         self._domain = domain
         self._volumes = volumes

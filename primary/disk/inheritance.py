@@ -44,7 +44,7 @@ class InheritanceSender:
     """
 
     def __init__(self, trackers: Mapping[int, Tracker], run: Callable[[Callable[[], None]], None]) -> None:
-        """`trackers`: by disk number. `run` executes calls in order on another thread, as they wait for storage."""
+        """Prepare to send the bitmaps of `trackers` (by disk number). `run` runs their reads in order on a thread."""
         self._trackers = trackers
         self._run = run
         self._read_ns = 0  # CPU time of the last read
@@ -63,7 +63,9 @@ class InheritanceSender:
         self._sent = self._seen
 
     def take(self, now_ns: int) -> list[bytes]:
-        """Return the BITMAPS payloads to add to a part whose writes were just taken. No resync may be in progress."""
+        """Return the BITMAPS payloads to add to the current part: the disk regions missing on the guest's other hosts,
+        if there is an update. Call this after the part's writes were taken, and not during a resync.
+        """
         payloads = self._take_bitmaps(now_ns)
         # Only a point that the previous part has seen is known to precede this part's checkpoint. New bitmaps may have
         # an older one.

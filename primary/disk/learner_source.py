@@ -60,7 +60,7 @@ class RunningSource:
     def __init__(
         self, records: OwnershipStore, record: Ownership, info: DomainInfo, disks: Disks, volumes: Mapping[str, Path]
     ) -> None:
-        """`volumes` has, for each disk, a path that opens its volume (OpenVolume.source)."""
+        """Provide a running guest's `disks` to a learner. `volumes`: each disk's volume path (OpenVolume.source)."""
         self.info, self.record = info, record
         self._records, self._disks, self._volumes = records, disks, volumes
         self._names = [*info.disks]
@@ -95,7 +95,7 @@ class RunningSource:
 
 
 class StoppedSource:
-    """The disks of a stopped guest as the source of a learner's copy. The guest cannot boot in the copy's term."""
+    """Provides a stopped guest's disks for the copy to a learner. The guest cannot boot until the term changes."""
 
     is_running = False
 
@@ -163,7 +163,7 @@ class SourceDisk(Closing):
         self._fd = _open_uncached(path)
 
     def start_first_round(self, point: SyncPoints) -> None:
-        """Create the session's first sync point, and set `missing` to the regions that may differ on the learner."""
+        """Begin the copy to the learner: create its first sync point, and set `missing` to the regions to send."""
         self.take_writes()
         self.sync.start(point, self.baseline)
         differing = self.sync.differing(self.baseline)
@@ -177,15 +177,14 @@ class SourceDisk(Closing):
         self.missing.remove(remote._replace(bitmap=without(remote.bitmap, data)))
 
     def take_writes(self) -> bool:
-        """Take the blocks that were written since the last call, and return whether there are any."""
+        """Collect the guest's writes since the last call, for the learner. Return whether there are any."""
         self._blocks = WrittenBlocks(self.size)
         self._source.collect(self.number, self._blocks, clear=True)
         return 1 in self._blocks.regions
 
     def start_round(self, point: SyncPoints) -> None:
-        """Create the next sync point, and select the written blocks that this round sends. Call take_writes() first.
-
-        This waits until the writes that take_writes() has taken are on the volume.
+        """Start a round of the copy to the learner: create the sync point `point`, and select the written blocks to
+        send. Call take_writes() first. This waits until the writes that it has collected are on the volume.
         """
         self.sync.start(point, self.baseline)
         # Writes since take_writes() may precede the point, or be in flight. So this round and the next one send them.
@@ -214,11 +213,11 @@ class SourceDisk(Closing):
 
     @property
     def written_bytes(self) -> int:
-        """The bytes of the written blocks that this round sends, rounded up."""
+        """The bytes of the guest's recent writes that are being sent to the learner, rounded up to whole blocks."""
         return self._blocks.size_in(self.written)
 
     def written_extents(self) -> Iterator[tuple[int, int]]:
-        """Yield offset and length in bytes of the blocks that this round sends."""
+        """Yield offset and length in bytes of the guest's written blocks that are now to be sent to the learner."""
         region = -1
         while (region := self.written.find(1, region + 1)) >= 0:
             yield from self._blocks.extents(region)

@@ -75,7 +75,7 @@ class StorageMonitor:
 
     @property
     def stall(self) -> io_stall.Stall | None:
-        """The longest stall of I/O to the guest's volumes if it counts as a hang, else None. Thread-safe."""
+        """The longest stall of I/O to a volume if it has lasted for io_stall.LIMIT s, else None. Thread-safe."""
         stall = self._longest
         return stall if stall and stall.hung else None
 

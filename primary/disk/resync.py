@@ -48,7 +48,7 @@ class DiskResync:
     """
 
     def __init__(self, disks: Disks, comparer: RegionComparer, dirty: Callable[[int], bytes | None]) -> None:
-        """`dirty` returns the bitmap of a disk's regions that may differ according to the change logs, or None."""
+        """Set up the resync. `dirty(disk)` returns the change logs' bitmap of regions that may differ, or None."""
         self._disks = disks
         self._dirty = dirty
         self._write_log = disks.write_log
@@ -71,14 +71,14 @@ class DiskResync:
 
     @property
     def finds_holes(self) -> bool:
-        """Whether the size of the resync is not known yet, because most regions may be holes."""
+        """Whether the resync still searches for holes that both hosts have, and so its size is not known yet."""
         return bool(self._windows or self._holes)
 
     @property
     def left(self) -> int:
         """The bytes that the resync still has to compare or copy.
 
-        While it `finds_holes`, the size of the comparison is unknown, and each remaining search counts as one byte.
+        While it still searches for holes to skip, the bytes to compare are unknown, and a small placeholder is used.
         """
         compared = len(self._windows) + 1 if self.finds_holes else REGION_BYTES * self._unsettled
         return self._write_log.copy_left + compared
@@ -92,8 +92,9 @@ class DiskResync:
     def start(self, since: int) -> list[RegionSet]:
         """Start the resync, and return the regions that it newly has to compare or copy.
 
-        It covers what was written after the write log's epoch `since`, and the rest of the previous resync. If `since`
-        is 0, it continues from the progress given to reset(). Call WriteLog.start() first. Raises HypervisorError.
+        It covers what was written after the write log's epoch `since`, and what the previous resync has not completed.
+        If `since` is 0, it continues from the progress given to reset(). Call WriteLog.start() first. Raises
+        HypervisorError.
         """
         self._disks.watch()
         self._forget_results()
@@ -128,9 +129,10 @@ class DiskResync:
         self._comparing.clear()
 
     def _written(self, disk: int, since: int) -> bytes:
-        """Return a bitmap of the disk's regions that the write log shows as missing on the secondary.
+        """Return a bitmap of the regions of `disk` that were written after the write log's epoch `since`.
 
-        The bitmap ends at the first region for which the write log has no information.
+        If `since` is 0, it has the regions that were written since an interrupted resync copied them, and ends where
+        that resync has stopped.
         """
         if since:
             return self._write_log.written_after(disk, since)

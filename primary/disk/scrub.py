@@ -54,7 +54,7 @@ class Mismatch(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The regions whose mismatch the scrub has confirmed, and that require an action."""
+    """The disk regions that the scrub has confirmed to differ between the hosts, or to be unreadable on the standby."""
 
     diverged: list[Region]  # both copies are readable, and one has changed without a write of the guest
     unreadable: list[Region]  # only this host can read them, so they are to be resynced
@@ -83,13 +83,14 @@ class Scrub:
         self._checked = 0  # regions compared in the current pass
 
     def cancel(self) -> None:
-        """Drop the current comparison, because a resync starts."""
+        """Abandon the comparison of disk regions with the secondary that is in progress, because a resync starts."""
         self._in_progress = False
 
     def poll(self, synced: DurableEpoch, now: float, *, output_waiting: bool) -> Findings:
         """Start to compare further regions if that is due, and return the mismatches confirmed since the last call.
 
-        `synced`: the secondary's last durable epoch. `now` is in seconds. `output_waiting` delays the comparison.
+        `synced`: the secondary's last durable epoch. `now` is in seconds. `output_waiting`: the guest's output waits
+        for a checkpoint, so the comparison is delayed.
         """
         self._now = now
         self._comparer.tick()
@@ -101,7 +102,9 @@ class Scrub:
         return found
 
     def _begin(self, synced: DurableEpoch, now: float) -> None:
-        """Start one comparison: of regions whose mismatch is due for confirmation, or else of the next in the cycle."""
+        """Start to compare a batch of regions with the secondary: those whose earlier mismatch is due to be checked
+        again, or else the next ones in the scrub's pass over the disks.
+        """
         due = next((region for region, known in self._suspects.items() if known.recheck_at <= now), None)
         self._in_progress = True
         if due is not None:

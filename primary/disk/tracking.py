@@ -48,9 +48,7 @@ class ChangeTracking:
     """
 
     def __init__(self, trackers: Mapping[int, Tracker], run: Callable[[Callable[[], None]], None]) -> None:
-        """`trackers`: by disk number; a disk without tracking has none. `run` executes calls in order on another
-        thread, because they wait for storage.
-        """
+        """Prepare to advance the change logs of `trackers` (by disk number). `run` runs blocking calls on a thread."""
         self._trackers = trackers
         self._run = run
         self._period = max((tracker.period for tracker in trackers.values()), default=0.0)
@@ -59,7 +57,7 @@ class ChangeTracking:
         self.begin("", {})
 
     def begin(self, session: str, remote: Mapping[int, Baseline]) -> None:
-        """Start a session with this identifier. `remote`: the baselines of the secondary's volumes, by disk number."""
+        """Record in the change logs that replication `session` begins. `remote`: the secondary's baselines, by disk."""
         self._session = session
         self._remote = remote  # cleared by the first epoch, after which the write log is more precise
         self._horizon = 0  # the last epoch of this session in the change logs
@@ -93,10 +91,10 @@ class ChangeTracking:
             return None
 
     def wrote(self, pieces: Iterable[memoryview], *, resyncing: bool = False) -> None:
-        """Record the disk writes of a part, and note some of their offsets for later sampling.
+        """Note that a part has disk writes, and keep some of their offsets, at which samples are taken later.
 
-        Each piece is a run of write log records. `resyncing`: some may be copies of old data, which must not be dated
-        as new, so no offset is noted.
+        Each piece is a run of write log records. `resyncing`: keep no offsets, because the records may be a resync's
+        copies of old data, and a sample must come from a recent write.
         """
         for piece in pieces:
             self._written = True
@@ -105,7 +103,7 @@ class ChangeTracking:
                     self._recent[disk].add(offset)
 
     def closed(self, epoch: int, now: float, *, changed: bool) -> None:
-        """Record a complete epoch, and start or continue a round that advances the change logs' sync points.
+        """Record that a checkpoint has ended `epoch`, and take the next step in advancing the change logs' sync points.
 
         Call wrote() for the epoch's final part first. `changed`: the epoch has disk writes. `now` is in seconds.
         """
@@ -132,7 +130,7 @@ class ChangeTracking:
             self.synced(self._synced)
 
     def synced(self, epoch: int) -> None:
-        """Record the last epoch of this session that is durable on the secondary."""
+        """Record that `epoch` is durable on the secondary, and advance the change logs' sync points if that is due."""
         self._synced = epoch
         if self._eras is not None and 0 < self._awaited <= epoch:
             points, eras = SyncPoints(self._session, self._awaited, self._horizon), self._eras.result()

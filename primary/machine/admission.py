@@ -22,7 +22,7 @@ RETRY_SPEEDUP: Final = 2  # a backoff ends early if replication becomes this muc
 
 
 class Admission:
-    """Compares a guest's bursts with the measured rate of replication."""
+    """Decides whether to throttle a guest at all: only if its writes for one request can be replicated in time."""
 
     def __init__(self, window: Window) -> None:
         self._window = window
@@ -36,7 +36,7 @@ class Admission:
             self._sampled = nbytes, now + PEAK_NS
 
     def failed(self, nbytes: int, now: int) -> None:
-        """Record that a backlog of `nbytes` has stalled the guest, or would have, and start a backoff.
+        """Record that a backlog of `nbytes` has stalled the guest for too long, or would have, and start a backoff.
 
         The guest is not throttled during the backoff, so that its clients do not wait again and again.
         """
@@ -46,7 +46,7 @@ class Admission:
             self._failed = max(nbytes, RETRY_SPEEDUP * self._most_bytes), now + self._backoff_ns
 
     def is_overloaded(self, now: int) -> bool:
-        """Return whether the recently sampled bursts show that the guest writes too fast to be protected."""
+        """Return whether a recent sample shows that the guest writes too much per client request to be protected."""
         return now < self._sampled[1] and self._sampled[0] > self._most_bytes
 
     def is_backing_off(self, now: int) -> bool:
@@ -54,11 +54,13 @@ class Admission:
         return now < self._failed[1] and self._failed[0] > self._most_bytes
 
     def admits(self, now: int) -> bool:
-        """Return whether replication is fast enough for the guest's bursts, so that the guest may be throttled."""
+        """Return whether the guest may be throttled: its writes for one client request can be replicated in time."""
         return self.shortfall(now) <= 1
 
     def shortfall(self, now: int) -> float:
-        """Return how many times faster replication would have to be for the guest's bursts. At most 1: fast enough."""
+        """Return how many times faster replication would have to be to send the guest's writes for one client request
+        within --max-output-delay. At most 1: fast enough.
+        """
         bursts = (nbytes for nbytes, until in (self._sampled, self._failed) if now < until)
         return max(bursts, default=0) / self._most_bytes
 

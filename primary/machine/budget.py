@@ -14,7 +14,7 @@ MAX_DEBT_NS: Final = 300_000_000
 
 
 class TokenBucket:
-    """A token bucket that is charged after the work, stored as the time at which it is free of debt."""
+    """A token bucket that limits the cost of checkpoints. Each is charged afterwards, which may leave a debt."""
 
     def __init__(self, burst_ns: int, now: int) -> None:
         """`burst_ns` is the bucket's capacity: the most cost that an idle period can save up for later."""
@@ -22,7 +22,9 @@ class TokenBucket:
         self.ready_at = now
 
     def charge(self, cost_ns: int, share: float, now: int) -> None:
-        """Deduct `cost_ns`, and set `ready_at`, the end of the debt. The bucket refills at the rate `share` > 0."""
+        """Deduct `cost_ns` from the bucket, and set `ready_at` to the time at which it is out of debt again. It refills
+        by `share` (> 0) ns of cost per elapsed ns.
+        """
         self.ready_at = round(
             min(max(self.ready_at + cost_ns / share, now - self._burst_ns / share), now + MAX_DEBT_NS)
         )

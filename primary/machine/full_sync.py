@@ -53,7 +53,7 @@ class FullSync:
         return self._disk_left + self._memory_left
 
     def start(self, ram_pages: int, *, peer_empty: bool) -> None:
-        """Start the sync of a new session."""
+        """Reset the progress for a new session's sync of `ram_pages`. `peer_empty`: the secondary has none of them."""
         self.has_begun, self._share = False, float(peer_empty)
         self._disk_left, self._memory_left = 0, ram_pages * PAGE_SIZE
         self._scanned = self._staged = 0
@@ -87,10 +87,10 @@ class FullSync:
         self._rate = rate
 
     def transmitted(self, total_ns: int, now: int) -> None:
-        """Postpone the time at which the sync counts as stalled, by as long as the link was busy since the last call.
+        """Exclude the time in which the link was busy from the timeout after which this sync counts as stalled.
 
-        `total_ns`: the total time in which the link has carried parts. Nothing is postponed while the sync repeats an
-        earlier session's work.
+        Other syncs do not queue behind a stalled one. `total_ns`: the link's total busy time so far. Nothing is
+        excluded while the sync repeats an earlier session's work.
         """
         if self._least_left is not None and self.left <= self._least_left:
             self._gained_ns = min(self._gained_ns + total_ns - self._transmitting_ns, now)
@@ -137,7 +137,7 @@ class FullSync:
     # ------------------------------------------------------------ results
 
     def request(self, now: int, ns_per_byte: float = 0) -> SyncRequest:
-        """Return this sync's entry for a sync queue. `ns_per_byte`: the speed that the Window has measured."""
+        """Return this sync's entry for a sync queue. `ns_per_byte`: the measured time to replicate one byte."""
         remaining = self._disk_left + round(self._memory_left * self._share)
         stalled = self._least_left is not None and now - self._gained_ns > STALLED_NS
         short = self._copied < SHORT_BYTES and self._copied * ns_per_byte < SHORT_NS

@@ -34,7 +34,7 @@ class HotSet:
         self._max_pages = min(MAX_CACHE_FILL * cache_pages, arena_pages)
 
     def reset(self) -> None:
-        """Count no page as hot, and have the next checkpoint clean the log."""
+        """Reset the count of hot pages to 0, and have the next checkpoint clean the dirty log."""
         self.keep_log = False  # at the next checkpoint
         self.pages = 0
         # Since the log was cleaned:

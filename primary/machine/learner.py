@@ -49,10 +49,11 @@ class LearnerProgress:
         )
 
     def round_began(self, now: int, missing_bytes: int, written_bytes: int, regions: int, *, running: bool) -> None:
-        """Record that the learner has stored a sync point, which completes one round and begins the next.
+        """Record that the learner has stored a sync point, which begins the next round of copying its dirty regions.
+        Update whether it has caught up or is falling behind.
 
-        `missing_bytes`: the size of the regions that are still to be copied whole. `written_bytes`: the guest's
-        recent writes that it still needs, which are in `regions` other regions. `running`: the guest runs.
+        `missing_bytes`: the size of the regions that are still to be copied whole. `written_bytes`: the guest's recent
+        writes that the learner still needs, which are in `regions` other regions. `running`: the guest runs.
         """
         previous, self._round_ns = self._round_ns, now
         is_shrinking, self._written_bytes = written_bytes < self._written_bytes, written_bytes
@@ -72,7 +73,9 @@ class LearnerProgress:
         self._is_final = True
 
     def session_failed(self, now: int, problem: Problem, *, temporary: bool) -> None:
-        """Record that a session with the learner has failed. The caller retries unless `has_failed` is then set."""
+        """Record that a session with the learner has failed. Set `has_failed`, which ends the caller's retries, if the
+        problem is not `temporary` or the copy has completed no round for RETRY_NS.
+        """
         self._problem, self._caught_up_until, self._round_ns = problem, now, None
         self.has_failed = not temporary or now - self._completed_ns >= RETRY_NS
 

@@ -17,10 +17,11 @@ MAX_REPLY_FRACTION = 0.6  # of the limit: the most that is reserved for that rep
 
 
 def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int | None = None) -> int:
-    """Return the ns that the secondary is expected to need to confirm INVALIDATE, which is sent that much earlier.
+    """Return the ns that the secondary is expected to need to confirm INVALIDATE. The primary sends INVALIDATE that
+    much before --max-output-delay expires.
 
-    `delay_ns`: how late its replies to heartbeats are. `stall_ns`: how long it takes for an ack; None in a pair. In a
-    cluster the result is capped, because the owner begins a new term instead of waiting for a slow confirmation.
+    `delay_ns`: how late heartbeat replies are. `stall_ns`: how long an ack takes; None in a pair. A cluster caps the
+    result at a few peer timeouts, because its owner can begin a new term instead of waiting.
     """
     needed_ns: float = REPLY_DELAYS * delay_ns
     if stall_ns is not None:

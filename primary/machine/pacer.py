@@ -9,13 +9,13 @@ MAX_DELAY_NS: Final = 2_000_000_000
 
 
 class Pacer:
-    """Makes one unit of work due per period, starting at the first call.
+    """Paces the scrub or the audit: makes one unit of its work due per period, starting at the first take().
 
     Waiting output delays a unit by at most MAX_DELAY_NS. Continuous output therefore does not reduce the rate.
     """
 
     def __init__(self, period_ns: int, batch: int = 1) -> None:
-        """One unit of work becomes due every `period_ns`. `batch`: the most units that one take() returns."""
+        """One unit of scrub or audit work is due every `period_ns`. `batch`: the most units that one take() returns."""
         self._period_ns = period_ns
         self._batch = batch
         # Older work is dropped. It could no longer yield, and would run in a burst after each outage.
@@ -23,7 +23,9 @@ class Pacer:
         self._due_ns: int | None = None  # of the next unit
 
     def take(self, now: int, *, output_waiting: bool) -> int:
-        """Return the number of units to perform now, and count them as done."""
+        """Return how many units of background work (scrub or audit steps) are due now, and count them as done. With
+        `output_waiting`, only those count that are overdue by MAX_DELAY_NS, so that clients are served first.
+        """
         due_ns = now if self._due_ns is None else max(self._due_ns, now - self._max_overdue_ns)
         until_ns = now - MAX_DELAY_NS if output_waiting else now
         units = min(self._batch, max(0, (until_ns - due_ns) // self._period_ns + 1))
@@ -31,6 +33,6 @@ class Pacer:
         return units
 
     def put_back(self, units: int) -> None:
-        """Make units from the last take() due again, because they were not performed."""
+        """Make `units` of the background work that take() has granted due again, because they were not performed."""
         assert self._due_ns is not None, "follows take()"
         self._due_ns -= units * self._period_ns

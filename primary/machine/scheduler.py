@@ -62,7 +62,7 @@ class Fixed:
 
     @property
     def idle_ns(self) -> int:
-        """The interval of a guest without output."""
+        """The ns between two checkpoints while the guest sends no output. A fixed interval applies then too."""
         return self.ns
 
 
@@ -183,7 +183,7 @@ class Scheduler:
         self._plan(now)
 
     def share_with(self, neighbours: Sequence[float]) -> None:
-        """Record the shares of a CPU that the checkpoints of the host's other guests use."""
+        """Recompute this guest's part of --max-overhead from the CPU shares that the other guests' checkpoints use."""
         self._neighbours = neighbours
         self.share = fair_share(self.policy.overhead, neighbours) if isinstance(self.policy, OutputDriven) else None
 
@@ -215,8 +215,8 @@ class Scheduler:
             self._plan(now)
 
     def request(self, trigger: Trigger, now: int) -> None:
-        """Bring the next checkpoint forward: to now, or to when the guest has run for as long as it was last suspended.
-        For a divergence in COLO, it also has to stay within --max-overhead, or one per --interval on average.
+        """Bring the next checkpoint forward for `trigger`, but let the guest first run for as long as it was last
+        paused. Checkpoints for COLO divergences also keep within --max-overhead, or to one per --interval on average.
         """
         earliest = max(now, self._not_before)
         if trigger is Trigger.DIVERGED:
@@ -229,7 +229,9 @@ class Scheduler:
         self._plan(now)
 
     def precopied(self, now: int) -> None:
-        """Record the end of pre-copy, and schedule a checkpoint within `policy.ns`, even if no output waits."""
+        """Record the end of pre-copy, and schedule a checkpoint within the policy's interval, even if no output
+        waits.
+        """
         self._requested = min(
             self._requested, max(self._interval_start + self.policy.ns, self._not_before, self._retry)
         )
@@ -262,7 +264,7 @@ class Scheduler:
         self._guest_cpu_ns += max(vcpus_ns, default=0)
 
     def taken(self, now: int, pause_ns: int) -> None:
-        """Record a successful checkpoint."""
+        """Record a successful checkpoint, charge its cost to --max-overhead, and schedule the next one."""
         self._pause_ns, self._taken, self._acked = pause_ns, now, NEVER
         self.overdue_since = None
         self._compensate(pause_ns, now)

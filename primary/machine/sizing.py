@@ -46,7 +46,9 @@ def budget_of(option: int | None, host_bytes: int) -> int:
 
 
 def least_sizes(budget: int, nr_pfns: int) -> Sizes:
-    """Return the smallest sizes of a guest's buffers, which it starts with and keeps whatever the other guests use."""
+    """Return the minimum sizes in pages of a guest's arenas and delta cache, given the host's `budget` in pages. The
+    guest starts with these sizes, and keeps them whatever the other guests use.
+    """
     arena = min(MIN_ARENA, budget // LEAST_ARENAS, nr_pfns)
     return Sizes(arena, CACHED_ARENAS * arena)
 
@@ -121,7 +123,7 @@ class BudgetShare:
     def claim(self, wanted: int, held: int) -> Claim:
         """Return the guest's claim on --buffer-memory, to publish to the host's other primaries. Sizes are pages.
 
-        It reserves the buffers' present size `held`, or the last grant or the fair share of `wanted` if that is more.
+        It reserves the largest of: the present size `held`, the last grant, and `wanted` capped at the fair share.
         """
         self._claim, self._held = Claim(wanted, max(held, self.granted, min(wanted, self._share))), held
         return self._claim

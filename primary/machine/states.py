@@ -53,7 +53,9 @@ class OutputCommit:
         self.replicated = replicated or buffering
 
     def staged(self, *, closed: bool) -> None:
-        """Record a staged checkpoint, after which a replica may exist. `closed`: output is buffered from it on."""
+        """Record a staged checkpoint, after which a replica may exist. `closed`: it has closed an output epoch, so
+        output is buffered from now on.
+        """
         self.replicated = True
         self.buffering |= closed
 

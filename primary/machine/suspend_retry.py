@@ -65,13 +65,15 @@ class SuspendRetry:
         return self.retry_at
 
     def finished(self) -> int:
-        """End the retries. Return the ns by which the guest has suspended late, which count as part of the pause."""
+        """Stop retrying the checkpoint. Return the ns by which the guest has suspended late, to add to the pause."""
         added_ns, self._late_ns = self._late_ns, 0
         self.retry_at = self.problem = self._requested_ns = self._first_refusal_ns = None
         return added_ns
 
     def _refused(self, stalled_ns: int, now: int, *, buffering: bool) -> int:
-        """Record a refusal to suspend. Return the ns until the retry: as a rule, as long as the guest was stalled."""
+        """Record that the guest has refused to suspend after stalling for `stalled_ns`. Return the ns until the retry:
+        normally `stalled_ns`, and more after repeated refusals unless the guest's output is waiting (`buffering`).
+        """
         run_ns = max(stalled_ns, MIN_RUN_NS)
         if self._first_refusal_ns is None:
             self._first_refusal_ns = now

@@ -24,7 +24,10 @@ class AuditQueue:
     """Delays audit digests, and selects those to send with an epoch."""
 
     def __init__(self, nr_pfns: int, unlogged: Container[int] = (), *, wait_ns: int = WAIT_NS) -> None:
-        """`unlogged`: pfns whose changes the dirty log misses. They are never audited."""
+        """Create an empty queue that delays audit digests by `wait_ns`.
+
+        `unlogged`: pfns whose changes the dirty log misses. They are never audited.
+        """
         self._unlogged = unlogged
         self._wait_ns = wait_ns
         self._waiting: dict[int, tuple[int, bytes]] = {}  # by pfn, oldest first: when it is due, and the digest

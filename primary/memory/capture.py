@@ -132,8 +132,8 @@ class MemoryCapture:
         """Suspend the guest, copy all dirty pages into arena `index`, and resume the guest unless `stay` is set.
 
         `outputs`: the addresses of the native buffers whose epoch ends in this pause. `keep_log`: do not clean the
-        dirty log. `hot`: the pages that the last pause has left in it. `timeout_ns` can shorten the suspend timeout.
-        `output_waiting` postpones the audit.
+        dirty log. `hot`: the number of hot pages that the last pause has left in that log. `timeout_ns` can shorten the
+        suspend timeout. `output_waiting` postpones the audit.
         """
         arena = self._emptied(index)
         samples = self._audit_pacer.take(self._clock(), output_waiting=output_waiting)
@@ -211,12 +211,12 @@ class MemoryCapture:
         return count
 
     def requeue(self, index: int) -> None:
-        """Undo the newest part, in arena `index`: mark its pages as pending again, and clear the delta cache."""
+        """Undo the newest part, in arena `index`: mark its pages as still to be sent, and clear the delta cache."""
         self.dirty.requeue(index)
         self._clear_cache()
 
     def requeue_all(self) -> None:
-        """Undo all parts whose epoch is not acked: mark their pages as pending again, and clear the delta cache."""
+        """Undo all parts whose epoch is not acked: mark their pages as still to be sent, and clear the delta cache."""
         self.dirty.requeue_all()
         self._clear_cache()
 
@@ -277,7 +277,8 @@ class MemoryCapture:
             self._cache.clear()
 
     def _audit_entries(self, arena: native.Arena, samples: int) -> bytes:
-        """Return the AUDIT entries for an epoch: the delayed digests of clean pages, and digests of cached pages.
+        """Return the page digests that an epoch's audit sends: those of sampled clean pages, which are held back in
+        case a late write marks them dirty, and those of cached pages.
 
         Hot pages are never clean, so their copies in the delta cache are audited. No backend writes to those, so their
         digests need no delay.

@@ -118,7 +118,7 @@ def _measure_cost(options: PrimaryOptions, info: DomainInfo) -> Cost:
 
 
 def _take_sample(options: PrimaryOptions, domain: DomainFacts, standby: Host | None, *, is_pv: bool) -> Estimate:
-    """Sample the link, and then the guest. Raises CheckpointdError."""
+    """Measure the link's speed, and then an unprotected guest's write rates and pause. Raises CheckpointdError."""
     if standby:
         address = SecondaryAddress(standby.address, standby.control_port, standby.bulk_port, standby.fallbacks)
         options = replace(options, secondary=address)
@@ -141,7 +141,7 @@ def _link_rate(link: LinkSample) -> CheckResult:
 
 
 def _sample_guest(hypervisor: Hypervisor, options: PrimaryOptions, facts: DomainFacts) -> GuestSample:
-    """Attach to the guest, and sample it. Raises DomainBusyError if a primary is attached to it, or may be starting."""
+    """Attach to the guest, and measure its write rates and pause. Raises DomainBusyError if it may have a primary."""
     info = facts.info
     record = hypervisor.records(options.state_dir).load(info.uuid)
     is_managed = record.arbiter is ArbiterKind.CLUSTER or has_primary(options.state_dir, info.uuid)

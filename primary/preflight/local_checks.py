@@ -164,7 +164,7 @@ def _mappings(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) ->
 
 
 def _mapped(ram: int, config: PrimaryConfig, capacity: Capacity) -> int:
-    """Return how many of the guest's `ram` bytes the mapping budget covers."""
+    """Return how many of the guest's `ram` bytes the primary may keep mapped, by --mapping-budget or its default."""
     return min(ram, config.mapping_budget or (ram if capacity.mapping_cost == PAGE_TABLE_ENTRY else MAPPED_WITH_MEMORY))
 
 

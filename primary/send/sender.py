@@ -70,7 +70,7 @@ class Sender:
         metrics: PrimaryMetrics,
         clock: Clock,
     ) -> None:
-        """`round_trip_ns` returns the round trip of the control link."""
+        """Create an idle sender for the bulk link `link`. `round_trip_ns` returns the control link's round trip."""
         self.compressor = compressor
         self.deadline = NEVER  # when the loop has to call step()
         self.allowance_ns = 0  # added to its timeouts; see PrimaryMachine.allowance_ns
@@ -98,7 +98,7 @@ class Sender:
 
     @property
     def transmitted_bytes(self) -> int:
-        """Total bytes that the secondary's kernel has confirmed."""
+        """The total bytes sent on the bulk link that the secondary's host has acknowledged at the TCP level."""
         return self._link.carried().sent
 
     def send(self, session: SendSession, send: SendPart, frames: Sequence[Frame]) -> None:
@@ -128,7 +128,7 @@ class Sender:
             self.step()
 
     def release(self, arena: int) -> None:
-        """Stop reading an arena whose part is acked. A late ack may arrive during a retransmission."""
+        """Stop sending the part in `arena`, if it is being sent, because its ack has arrived and frees the arena."""
         if self._part and self._part.send.arena == arena:
             self._end_job()
 
@@ -223,7 +223,9 @@ class Sender:
             self._end_job()
 
     def _wait(self) -> None:
-        """Set `deadline` for the next step. Raises CheckpointdError if the transfer has stalled for too long."""
+        """Set `deadline`, the time of the next step(), while the link is idle or full. Raises CheckpointdError if the
+        transfer has stalled for too long.
+        """
         if not self._has_job:
             self.deadline = NEVER
             return

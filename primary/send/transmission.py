@@ -46,8 +46,8 @@ class Transmission:
     ) -> None:
         """Prepare to send those of a part's `frames` that `send` selects.
 
-        `digests` caches the frame digests that are computed here, by sequence number. Pass the same dict to each
-        transmission of a part, or the secondary would accept a retransmitted frame that was corrupted meanwhile.
+        `digests` caches the frames' digests by sequence number. Pass the same dict to each transmission of a part: a
+        digest that was computed again would hide corruption of the frame since its first transmission.
         """
         self.send = send
         self.nbytes = sum([len(frame.payload) for frame in frames])  # of the entire part
@@ -93,7 +93,9 @@ class Transmission:
         return message, staged, sent
 
     def request_confirmation(self) -> None:
-        """Ensure that PART_END is sent with the flag that requests a BULK_ACK, if necessary for a second time."""
+        """Flag the part's PART_END frame so that the secondary confirms its arrival with BULK_ACK. If PART_END was
+        already sent without that flag, it is sent again.
+        """
         if not self.is_flagged:
             self.is_flagged = self.has_message = True
 

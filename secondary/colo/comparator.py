@@ -159,14 +159,15 @@ class _Comparison:
                 self._ahead[flow] = flow.progress, now_ns
 
     def waiting(self) -> Iterator[tuple[int, Station]]:
-        """Yield the interface and the receiver of the primary VM's oldest unmatched IP packets."""
+        """Yield the NIC number and receiver (IP and MAC address) of the primary VM's oldest unmatched IP packets."""
         for packet, _, _, interface in islice(self._pending, _SEARCHED_MAX):
             if receiver := packet.receiver:
                 yield interface, receiver
 
     def syn_received(self, connection: _Connection, syn: Segment) -> None:
-        """Record a peer's SYN, and mark the connection as reopened unless the SYN is a duplicate. The secondary VM's
-        reply would show the reuse of the ports too, but that frame may be lost.
+        """Record a remote peer's SYN. Unless it is a duplicate, mark the connection as reopened, so that the secondary
+        VM's later segments on these ports no longer count toward a match. That VM's reply to the SYN would show the
+        reuse of the ports too, but may be lost.
         """
         stream = self._stream(connection)
         if stream is not None and not stream.is_opened_by(syn):
@@ -267,12 +268,12 @@ class Comparator:
 
     @property
     def matched(self) -> int:
-        """The number of frames of `output_epoch`, from its first, that may be released."""
+        """How many leading frames of the output epoch being compared have matched, and so may be released."""
         return self._comparison.matched if self._comparison else 0
 
     @property
     def divergence(self) -> Divergence | None:
-        """The first divergence since start(), which requires a checkpoint, or None. Earlier frames may still match."""
+        """The first divergence since start(), or None. It needs a checkpoint; output sent before it may still match."""
         return self._comparison.divergence if self._comparison else None
 
     @property
@@ -288,7 +289,7 @@ class Comparator:
         self.resume()
 
     def stop(self) -> None:
-        """End the comparison, and drop the VM's input and output."""
+        """Stop comparing output until the next start(), and drop the secondary VM's queued input and output."""
         self._neighbours.end_run(self._comparison.waiting() if self._comparison else ())
         self._base = self._comparison = self.output_epoch = None
         self._early_output, self._early_size = [], 0
@@ -371,7 +372,7 @@ class Comparator:
 
     def _replay_unacknowledged(self, comparison: _Comparison, closed: int) -> None:
         """Queue as input for the secondary VM the TCP segments that may have been in the guest's receive ring at the
-        checkpoint, because a restored guest discards that ring.
+        checkpoint that ended output epoch `closed`, because a restored guest discards that ring.
 
         An omission costs a checkpoint, but a wrong replay executes a request twice. So a segment other than a reset is
         replayed only if its connection's history proves that to be harmless.

@@ -85,7 +85,7 @@ class VmInstance:
             self.vm.interrupt()
 
     def close(self) -> None:
-        """Destroy the VM unless it was promoted, and close the overlay. Interrupts a rollback. Idempotent. Never
+        """Destroy the VM unless it was promoted, and close its disk overlay. Interrupts a rollback. Idempotent. Never
         raises.
         """
         self.interrupt()

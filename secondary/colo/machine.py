@@ -168,8 +168,8 @@ class SecondaryVmMachine:
 
     @property
     def is_watched(self) -> bool:
-        """Whether the driver has to report it if the secondary VM ends: while the VM is compared or paused, and is not
-        being promoted. Before that, the next rollback restarts a VM that has ended.
+        """Whether the driver has to report the end of the secondary VM: true while the VM is compared or paused, unless
+        it is being promoted. If the VM ends before it is compared, its next rollback restarts it.
         """
         return self.phase in (VmPhase.COMPARING, VmPhase.PAUSED) and not self._replica.is_promoting_vm
 

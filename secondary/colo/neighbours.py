@@ -95,7 +95,7 @@ class NeighbourProxy:
                 self._answer(gateway, receiver.mac, inferred=True)
 
     def vm_output(self, interface: int, receiver: Station) -> None:
-        """Record an IP packet of the secondary VM."""
+        """Record the MAC address to which the secondary VM has sent an IP packet, and which it thus has resolved."""
         key = _key(interface, receiver)
         if self._vm_next_hops.get(key) != receiver.mac:
             self._vm_next_hops.put(key, receiver.mac)
@@ -104,7 +104,8 @@ class NeighbourProxy:
     def vm_request(
         self, interface: int, requester: Station, solicited: Station, waiting: Iterable[tuple[int, Station]]
     ) -> None:
-        """Answer an address request of the secondary VM, now or when the primary VM's output shows the answer.
+        """Answer the secondary VM's ARP or neighbour request for `solicited`, now or once the primary VM's output shows
+        the MAC address.
 
         `waiting`: the interface and receiver of the primary VM's unmatched packets, oldest first.
         """
@@ -124,9 +125,10 @@ class NeighbourProxy:
                 self._answer(key, min(macs, key=lambda mac: (link, mac) in self._vm_macs), inferred=True)
 
     def end_run(self, waiting: Iterable[tuple[int, Station]]) -> None:
-        """Clear the state that is valid only until the secondary VM's next rollback. First correct each cached MAC
-        address for which a wrong or missing ARP or neighbour reply has made that VM's output differ. `waiting`: the
-        interface and receiver of the primary VM's unmatched packets.
+        """Drop the secondary VM's address requests and their answers, which are obsolete after its next rollback.
+
+        First correct the cached MAC addresses, where a wrong or missing answer has made the two VMs' output differ.
+        `waiting` has the interface and receiver of each unmatched packet of the primary VM.
         """
         corrections = {}
         for interface, receiver in waiting:
@@ -176,7 +178,7 @@ def _is_unicast(mac: bytes) -> bool:
 
 
 def _reply(requester: Station, address: bytes, mac: bytes) -> bytes:
-    """Return an ARP reply or a neighbour advertisement, with a virtio header."""
+    """Return an ARP reply or neighbour advertisement, with a virtio header, that maps the IP `address` to `mac`."""
     head = bytes(packets.VIRTIO_HEADER) + requester.mac + mac + requester.vlan
     if len(address) == 4:
         reply = packets.ARP_PREFIX + b"\x00\x02" + mac + address + requester.mac + requester.address

@@ -175,8 +175,8 @@ class TcpStream:
         return self._data_end
 
     def is_followed(self, progress: int | None) -> bool:
-        """Return whether the primary VM has caught up with the secondary VM: it has sent up to `progress`, an earlier
-        value of that property, and has also sent any TCP reset that the secondary VM has sent.
+        """Return whether the primary VM has caught up with the secondary VM on this connection: it has sent all bytes
+        up to `progress`, an earlier value of `self.progress`, and any TCP reset that the secondary VM has sent.
         """
         if self._incomparable or self._reset not in (None, self._primary_reset):
             return False
@@ -184,7 +184,9 @@ class TcpStream:
         return progress is None or (end is not None and distance(end, progress) >= 0)
 
     def add_primary(self, segment: Segment) -> None:
-        """Record a segment of the primary VM on its arrival. Call compare() once all earlier frames have matched."""
+        """Record how far the primary VM has sent, or that it has reset the connection, as soon as its `segment`
+        arrives. This compares nothing: pass the segment to compare() once all earlier frames have matched.
+        """
         self._primary_reset = _reset_after(self._primary_reset, segment)
         if self._primary_reset is None:
             self._inherit(segment)
@@ -199,7 +201,7 @@ class TcpStream:
         return self.base is not None and self.base.syn is not None and self.base.syn[1] == (syn.seq + 1) & _MASK
 
     def add(self, segment: Segment) -> None:
-        """Record a segment of the secondary VM."""
+        """Record a segment that the secondary VM has sent, so that compare() can match the primary VM's against it."""
         _, _, _, path, seq, ack, flags, _, payload = segment
         if flags & RST:
             self._reset = _reset_after(self._reset, segment)

@@ -24,7 +24,9 @@ class _Bucket:
 
 
 class TimeShares:
-    """Limits each guest's time for comparisons with a leaky bucket. All non-empty buckets leak at the same rate."""
+    """Limits the server thread's time that each guest may spend on comparing output. Each guest's time fills a leaky
+    bucket, and all non-empty buckets leak at the same rate.
+    """
 
     def __init__(self) -> None:
         self._buckets: dict[str, _Bucket] = {}  # by UUID; none is empty

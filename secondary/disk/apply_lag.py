@@ -138,7 +138,7 @@ class ApplyLag:
         self._progressed = self._started = self._clock()
 
     def wrote(self, ranges: int, nbytes: int) -> None:
-        """Count writes to a volume, if a measurement is in progress."""
+        """Add `nbytes`, written in `ranges` separate ranges, to any running measurement of the volumes' speed."""
         if self._started is not None:
             self._written_cost += ranges * SEEK_COST + nbytes
             self._written_bytes += nbytes

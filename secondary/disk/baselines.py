@@ -322,17 +322,17 @@ class Baselines:
             return ()
 
     def dirty_regions(self, journal: StoredDiskState, disk: str, size: int, *, in_session: bool) -> dict[str, int]:
-        """Count the regions in which a consistent replica's `disk` differs from its sync point, and return {ID of that
-        point's session: count}. With `in_session`, every stored session is a key, because the journal may have advanced
-        since it was read. Raises NewerStateError and OSError.
+        """Return {session ID: count}: the session of a consistent replica's sync point, and the number of regions of
+        `disk` that a merged disk overlay has changed since. With `in_session`, replication may have advanced since
+        `journal` was read, so every stored session is returned with that count. Raises NewerStateError and OSError.
         """
         stored = self._load(journal)
         sessions = stored.sessions if in_session else filter(None, [_session_of(stored.sessions, journal.epoch)])
         return dict.fromkeys((each.identifier for each in sessions), stored.merged(journal.epoch, disk, size).count(1))
 
     def evidence(self, journal: StoredDiskState | None, disk: str, volume: Path) -> VolumeEvidence:
-        """Return whether a replica's volume is intact, with its samples and its sync point, for the overwrite check.
-        `journal` is the state of the replica's journal, or None if that is unreadable.
+        """Return whether a replica's volume is intact, with its samples and its sync point, for the check of whether a
+        primary may overwrite it. `journal` is the state of the replica's journal, or None if that is unreadable.
         """
         if journal is not None and journal.mismatch:
             return MODIFIED
@@ -371,7 +371,7 @@ class Baselines:
         return _SessionsFile(store.name, [])
 
     def _store(self, content: _SessionsFile) -> None:
-        """Replace the sessions file durably with `content`. Raises OSError."""
+        """Durably replace the file UUID.sessions, which maps epochs to sessions, with `content`. Raises OSError."""
         atomic.put(self._path.parent, self._path.name, state_file.dumps(content))
         self._stored = content
 

@@ -97,7 +97,7 @@ def batch_bytes(count: int, size: int) -> int:
 
 
 def batch_capacity(area: int) -> int:
-    """Return the bytes of extent table and data that a batch can have in an area of `area` bytes."""
+    """Return the bytes of extent table and data that fit into a batch whose total size on disk is at most `area`."""
     return area - _OVERHEAD
 
 

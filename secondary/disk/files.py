@@ -79,7 +79,7 @@ class LogFile(File, Protocol):
 
 
 class SparseLogFile(LogFile, Protocol):
-    """A log whose oldest records are freed while it grows."""
+    """The interface of a log file, such as the spool file, whose oldest records are freed while it grows."""
 
     def punch_hole(self, offset: int, length: int) -> None:
         """Free the space of a range, which then reads as zeros."""
@@ -305,13 +305,13 @@ class DirectFile:
 
 
 def has_log_space(file: int | Path, length: int = STEP) -> bool:
-    """Return whether the file system of `file` keeps RESERVE free if a log grows by `length` bytes. Raises OSError."""
+    """Return whether the file system of `file` has RESERVE bytes free after `length` more are used. Raises OSError."""
     space = os.statvfs(file)
     return space.f_bavail * space.f_frsize - length >= RESERVE
 
 
 class _GrowingFile(DirectFile):
-    """A log beside a journal. It grows as it is written, and never fills its file system."""
+    """An undo log, overlay log or spool file. It grows as it is written, but never fills its file system."""
 
     kind: str  # the suffix of its name
     headroom = 0  # bytes that it leaves free in addition to RESERVE
@@ -375,7 +375,8 @@ class SpoolFile(_GrowingFile):
 
 
 def make_journal(path: Path, area: int) -> None:
-    """Create a journal with areas of at least `area` bytes, unless it exists. Raises OSError.
+    """Create an empty journal, unless it exists. It stores its batches in two areas, which are used alternately and
+    have at least `area` bytes each. Raises OSError.
 
     Its space is preallocated, so that a full disk is detected before there is a replica.
     """
@@ -384,7 +385,9 @@ def make_journal(path: Path, area: int) -> None:
 
 
 def write_journal(path: Path, area: int, content: Iterable[tuple[int, bytes]]) -> None:
-    """Atomically and durably store a journal that has this data at these offsets. Raises OSError."""
+    """Atomically and durably create a journal file with `content`, pairs of offset and data. `area`: the bytes of each
+    of the two areas in which a journal stores its batches. Raises OSError.
+    """
     make_directory(path.parent)
     temporary = path.with_name(path.name + ".new")
     fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)

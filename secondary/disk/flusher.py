@@ -15,7 +15,7 @@ POLL_NS: Final = 1_000_000_000  # between two reads of a closed journal; an oper
 
 @dataclass(frozen=True, slots=True)
 class DisksSynced:
-    """The result of a background sync."""
+    """An event: a background job has written committed epochs to the volumes and synced them, or has failed to."""
 
     started_ns: int
     ok: bool
@@ -34,8 +34,9 @@ class DiskFlusher:
         self._reported: Problem | None = None  # the last result of on_synced(); cleared by a successful sync
 
     def tick(self, now_ns: int, *, awaited: bool) -> None:
-        """Start a background sync of the volumes if one is needed and none is running. `awaited`: a part waits for one,
-        so sync even if nothing seems pending. If a resync was interrupted, instead check whether it has been ended.
+        """Start a background sync of the volumes if one is needed and none is running. `awaited`: a part waits for a
+        sync, so start one even if nothing seems pending. If the volumes were closed during a resync, instead check
+        periodically whether another process, such as a forced failover, has ended that resync.
         """
         if self._running:
             return
@@ -48,7 +49,7 @@ class DiskFlusher:
             self._jobs.put_when_done(DisksSynced(now_ns, ok=True))
 
     def on_synced(self, event: DisksSynced) -> Problem | None:
-        """Record the end of a sync, and delay the next one after a failure. Return the error, unless it is a repeat."""
+        """Record the end of a volume sync. After a failure, delay the next sync, and return the error if it is new."""
         self._running = False
         problem = self._disks.sync_problem
         if event.ok:

@@ -43,24 +43,25 @@ class Inheritance:
         self._later: dict[str, SyncPoints] = {}  # by disk: a learner's sync point that holds from the next commit
 
     def begin(self, sizes: Mapping[str, int]) -> None:
-        """Start a session for disks of these sizes, in bytes."""
+        """Begin a session with disks of these `sizes` in bytes, and prepare the inherited bitmaps for its resync."""
         self._sizes = sizes
         self.will_resync()
 
     def will_resync(self) -> None:
-        """Prepare for a resync: drop the uncommitted bitmaps, and add no sync point to the others until the owner sends
-        new ones. They would miss a region that the guest has changed and then restored, which a resync may omit.
+        """Drop the inherited bitmaps that are not committed yet, and stop adding sync points to the committed ones
+        until the owner sends new bitmaps. The reason is that a resync may omit a region which the guest has changed and
+        then restored, so that the committed bitmaps would not show it as dirty.
         """
         self._pending, self._later = None, {}
         if self._committed:
             self._committed.has_all_writes = False
 
     def clear(self) -> None:
-        """Drop all bitmaps, because the volumes are closed."""
+        """Drop all inherited bitmaps from memory, because the replica's volumes are closed."""
         self._committed = self._pending = None
 
     def will_write(self, writes: WriteSet) -> None:
-        """Mark the regions of received writes as dirty."""
+        """Mark the regions that the received `writes` touch as dirty in the inherited bitmaps."""
         if self._committed:
             self._committed.mark(writes)
         if self._pending:
@@ -89,7 +90,7 @@ class Inheritance:
                 tracked.bitmaps[disk] = tuple(each.extended_to(point) for each in tracked.bitmaps[disk])
 
     def replace(self, bitmaps: Mapping[str, Sequence[PeerBitmap]]) -> None:
-        """Replace all bitmaps with the owner's `bitmaps`, by disk. The volumes must be an exact copy of the owner's."""
+        """Set the inherited bitmaps to the owner's `bitmaps`, by disk. The volumes must equal the owner's."""
         self._committed, self._pending = _Tracked(self._sizes), None
         self._committed.bitmaps = {disk: peer_bitmaps.newest(bitmaps.get(disk, ())) for disk in self._sizes}
 

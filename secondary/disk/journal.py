@@ -40,8 +40,8 @@ class Journal:
         mark: HighWaterMark | None = None,
         flush: Callable[[Callable[[], object]], object] = lambda sync: sync(),
     ) -> None:
-        """Read the superblock. `mark` detects a journal that was rolled back. `flush` calls the file's sync(), and
-        may time it. Raises StateError.
+        """Read the newest valid superblock of the journal in `file`. `mark` detects a journal that was rolled back.
+        `flush` calls the file's sync(), and may time it. Raises StateError.
         """
         self.file = file
         self.area = (file.size - AREAS) // 2 // BLOCK * BLOCK  # bytes

@@ -98,7 +98,9 @@ class LearnerVolumes:
             raise DiskError(str(problem))
 
     def finish(self, term: int) -> None:
-        """Make the volumes a consistent replica at the last sync point, and close them."""
+        """Record the volumes as a consistent replica of `term` at the last sync point, and close them. Raises
+        FrameError if regions are still dirty.
+        """
         if not self._is_clean:
             raise FrameError("END", "has arrived while regions are dirty")
         self.verify()

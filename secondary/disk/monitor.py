@@ -43,7 +43,7 @@ class VolumeMonitor:
         self._probes = 0  # since the volumes were opened
 
     def tick(self, now_ns: int) -> None:
-        """Start a periodic check if one is due. Call on the server thread."""
+        """Start the periodic verification and probe of the open volumes, if it is due. Call on the server thread."""
         if self._due_ns is None:
             return
         if not self._disks.are_open:
@@ -77,7 +77,7 @@ class VolumeMonitor:
         return VolumesVerified(started_ns, problem)
 
     def on_verified(self, event: VolumesVerified) -> None:
-        """Schedule the next periodic check."""
+        """Schedule the next check of the volumes for INTERVAL_NS after the start of the one that `event` reports."""
         self._due_ns = event.started_ns + INTERVAL_NS
 
     def before_failover(self) -> Problem | None:

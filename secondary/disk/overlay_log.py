@@ -35,15 +35,17 @@ class OverlayLog:
     """The overlay log of one journal. Only one thread at a time may call the methods. Any may read the attributes."""
 
     def __init__(self, file: LogFile | None, store: str, version: int) -> None:
-        """Start an empty log in `file`; with None, nothing is logged. `store` is the journal's name (DiskStore.name),
-        and `version` the current version of the volumes.
+        """Start an empty log in `file`; with None, nothing is logged. Its records are valid only for the journal named
+        `store` (DiskStore.name), and for the disk content that this journal's superblock numbers `version`.
         """
         self.file = file
         self._store = store
         self.begin(version)
 
     def begin(self, version: int) -> None:
-        """Discard the log, because the volumes have a new version. Needs no I/O."""
+        """Discard the logged writes without I/O, and start an empty log for `version` of the volumes: the number in the
+        journal's superblock that identifies the disk content on top of which the log's writes apply.
+        """
         self.version = version
         self.length = 0  # bytes that append() has written
         self.in_use = False  # the file may have records of this version, also from an earlier process

@@ -105,7 +105,7 @@ class VolumeQuiescer:
             quiesce.reply.set_result(event.result)
 
     def _start(self, quiesce: _Quiesce) -> dict[str, Any] | Problem:
-        """Sync the volumes, and return the reply to quiesce(), or the problem that prevents it."""
+        """Sync the volumes, and return the `token`, `epoch` and `time` of the quiesce, or why it cannot start."""
         disks = self._disks
         if problem := disks.verify() or (None if disks.sync() else disks.sync_problem):
             return problem

@@ -54,7 +54,7 @@ class ResyncTracker:
         self._missing.add(sets)
 
     def _unknown(self, baselines: Mapping[int, Baseline], known: int) -> Iterable[RegionSet]:
-        """Yield the regions that are neither at a sync point nor among the first `known` of all disks."""
+        """Yield the regions that are not clean in `baselines`, except the first `known`, counted across all disks."""
         for disk, size in enumerate(self._sizes):
             dirty = resized(baselines[disk].dirty if disk in baselines else b"", region_count(size))
             yield from split(disk, dirty, known)
@@ -82,7 +82,7 @@ class ResyncTracker:
         return self._names[disk], at, min(count * REGION_BYTES, self._sizes[disk] - at)
 
     def reported(self, disk: int, region: int, digest: bytes) -> None:
-        """Record the digest of a region that is reported to the primary."""
+        """Keep the digest that this host has sent for a region, to verify it if the primary omits that region."""
         self._digests[disk, region] = digest
         self._digests.move_to_end((disk, region))
         if len(self._digests) > DIGESTS_KEPT:

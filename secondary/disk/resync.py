@@ -27,8 +27,8 @@ from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.util import failpoints
 from checkpointd.wire.resync_state import ResumePoint
 
-# The most bytes of a resync that wait for the volumes, unless a single part is larger. The last part is acknowledged
-# once all are written, and a slow disk takes a few seconds for this much.
+# The most bytes of a resync that wait for the volumes, unless a single part is larger. The part with the last region
+# is acknowledged once all are written, and a slow disk takes a few seconds for this much.
 RESYNC_BUFFER: Final = 32 << 20
 
 
@@ -67,7 +67,7 @@ class Resync:
         return replace(superblock, undo=self.undo, resume=self._resume_stored.pack() if self._resume_stored else b"")
 
     def begin(self, point: ResumePoint | None) -> None:
-        """Sync the volumes, and store a superblock with the resume `point` from which the resync continues."""
+        """Begin a direct resync: sync the volumes, and store a journal superblock with its first resume `point`."""
         with self._lock:
             self.resume = self._resume_before = point
         self._volumes.sync()  # samples and digests must not be of data that a power failure can still lose
@@ -81,9 +81,9 @@ class Resync:
         self.begin(ResumePoint.unpack(superblock.resume))
 
     def queue(self, new: WriteSet, point: ResumePoint | None, limit: int) -> None:
-        """Queue writes for flush(), which is faster for scattered writes if it has many. `point` is the resume point
-        that is valid once all earlier writes are on the volumes. Raises JournalFullError if more than `limit` bytes
-        would wait, or another session's writes are queued: flush first.
+        """Queue the writes `new` for flush(), because scattered writes are faster in large groups. `point` is the
+        resume point that is valid once all earlier writes are on the volumes. Raises JournalFullError if more than
+        `limit` bytes would wait, or another session's writes are queued: flush first.
         """
         if not new.count and point is None:
             return  # the previous point still holds

@@ -68,8 +68,8 @@ class AppliedRanges:
             self._syncs.setdefault(disk, deque(maxlen=APPLIED_MAX)).append(bounds)
 
     def outside(self, writes: WriteSet) -> dict[str, list[tuple[int, int]]]:
-        """Return, by disk, up to APPLIED_MAX recently written ranges that `writes` do not touch, newest first. Also
-        remove the ranges of the latest syncs from this object if `writes` overwrite all of them.
+        """Return, by disk, up to APPLIED_MAX recently written ranges that `writes` do not touch, newest first. As a
+        side effect, drop the ranges of the latest flushes to the volumes, if `writes` overwrite them entirely.
         """
         later, found = writes.bounds(), {}
         for disk, syncs in self._syncs.items():
@@ -113,8 +113,8 @@ class VolumeSamples:
         return VolumeSamples(found)
 
     def including(self, ranges: Mapping[str, Sequence[tuple[int, int]]], volumes: Mapping[str, File]) -> VolumeSamples:
-        """Return these samples, with samples of the recently written `ranges` of each disk in front. The ranges come
-        from AppliedRanges.outside(), and are sampled in order until one is not all zeros.
+        """Return these samples, with samples of the recently written `ranges` of each disk added as the newest. The
+        ranges come from AppliedRanges.outside(), and are sampled in order until one is not all zeros.
         """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks))
         for disk, recent in ranges.items():
@@ -129,7 +129,9 @@ class VolumeSamples:
         return VolumeSamples(found)
 
     def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeSamples:
-        """Return samples for the superblock of a resync. They remain valid while `writes` are applied."""
+        """Return samples that stay valid while a resync applies `writes`: those that `writes` do not overlap, or for a
+        disk without any, new ones from its volume.
+        """
         found = {}
         for disk, samples in self._disks.items():
             left = _untouched(disk, samples, writes)
@@ -159,7 +161,7 @@ class VolumeSamples:
         return VolumeSamples(found)
 
     def completed(self, volumes: Mapping[str, File]) -> VolumeSamples:
-        """Return these samples, plus samples from the head of each disk that has none."""
+        """Return the non-zero samples. A disk that has none gets new ones from its volume's first HEAD_BYTES."""
         return VolumeSamples(
             {disk: _not_blank(kept) or _read(volumes[disk], disk, WriteSet()) for disk, kept in self._disks.items()}
         )
@@ -167,8 +169,8 @@ class VolumeSamples:
     def find_mismatch(self, volumes: Mapping[str, File], writes: WriteSet | None) -> str:
         """Return the name of the first volume that does not match its samples, or "" if all match.
 
-        A disk without samples must have only zeros in its head, except under `writes`, which may or may not have been
-        applied. If `writes` is None, as during a resync, that check is skipped.
+        A disk without samples must have only zeros in its first HEAD_BYTES, except under `writes`, which may or may not
+        have been applied. If `writes` is None, as during a resync, that check is skipped.
         """
         for disk, samples in self._disks.items():
             volume = volumes.get(disk)
@@ -191,7 +193,7 @@ class VolumeSamples:
         return tuple(self._disks.get(disk, ()))
 
     def pack(self, total: int = SAMPLES_MAX) -> bytes:
-        """Encode the samples for the superblock. Each disk, in name order, gets an equal share of `total` slots."""
+        """Encode the samples for the superblock, in space for `total` samples that the disks share equally, by name."""
         share = _samples_per_disk(len(self._disks), total) * _SAMPLE.size
         return b"".join(b"".join(map(_pack, samples)).ljust(share, b"\0") for _, samples in sorted(self._disks.items()))
 
@@ -271,7 +273,7 @@ def _candidates(writes: WriteSet, disk: str) -> Iterator[Extent]:
 
 
 def _written(extents: Iterable[Extent]) -> Iterator[ExtentSample]:
-    """Yield samples of the written data, each from a different extent."""
+    """Yield a sample (a checksum of a short range) of the data of each of `extents` that is not all zeros."""
     for start, _, data in extents:
         if data and (first := next(_samples_in(data, start), None)):
             content = data[first.offset - start : first.offset - start + SAMPLE_MAX]
@@ -279,8 +281,8 @@ def _written(extents: Iterable[Extent]) -> Iterator[ExtentSample]:
 
 
 def _before_images(volume: File, disk: str, new: ExtentSample, batches: Sequence[WriteSet]) -> list[ExtentSample]:
-    """Return samples of up to VERSIONS_MAX earlier contents of the extent that `new` covers, newest first. They come
-    from the volume and the `batches`, before the last batch that changes the extent.
+    """Return samples of up to VERSIONS_MAX earlier contents of the extent that `new` covers, newest first. These are
+    its content on the `volume` and its content after each of the `batches`, except for the final content.
     """
     if (stored := read_extent(volume, new.offset, new.length)) is None:
         return []
@@ -302,7 +304,7 @@ def _samples_in(content: bytes, start: int) -> Iterator[ExtentSample]:
 
 
 def _read(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
-    """Return samples of the first and last non-zero sectors in a volume's head, among those outside `writes`."""
+    """Return samples of the first and last non-zero sectors outside `writes` in a volume's first HEAD_BYTES."""
     found = _untouched(disk, _samples_in(_head(volume), 0), writes)
     return found[:1] + found[1:][-1:]
 

@@ -63,12 +63,12 @@ class DiskSnapshot:
             return apply_extents(bytearray(content), offset, self._open().within(disk, offset, offset + length))
 
     def overflow(self) -> None:
-        """Close the snapshot, because its sectors do not fit in memory."""
+        """Close the snapshot and set `overflowed`, because the old data to preserve does not fit in memory."""
         self.overflowed = True
         self.close()
 
     def close(self) -> None:
-        """Free the saved sectors. Idempotent. Never blocks."""
+        """End the snapshot, and free the old data that it has preserved. Idempotent. Never blocks."""
         self._saved = None
 
     def _open(self) -> WriteSet:
@@ -87,7 +87,7 @@ class DiskSnapshot:
             raise
 
     def _unsaved(self, writes: WriteSet) -> Iterator[tuple[str, int, int]]:
-        """Yield disk, start and end of the written ranges that are not saved, in pieces of at most RUN bytes."""
+        """Yield the ranges of `writes` whose old data is not saved yet, as (disk, start, end) of up to RUN bytes."""
         for disk, start, end in _adjacent_joined(writes):
             for first in range(start, end, RUN):
                 at, last = first, min(first + RUN, end)

@@ -45,7 +45,9 @@ class Spool:
         return self.records.size > 0
 
     def cover(self, writes: WriteSet) -> None:
-        """Add the ranges of `writes` to `covered`, and their estimated cost for the volumes to `cost`."""
+        """Record that the spooled records include `writes`: add their disk ranges to `covered`, and the estimated work
+        of applying them to the volumes to `cost`.
+        """
         self.cost += cost_of(writes)
         spans = {
             (disk, start, end) if start < HEAD_BYTES else (disk, start - start % RUN, end + -end % RUN)
@@ -57,7 +59,7 @@ class Spool:
         self.covered.update(added)
 
     def extend(self, following: Spool) -> None:
-        """Add the records that follow these in the file."""
+        """Extend this range of the spool file by `following`, the records that come directly after it."""
         if following:
             self.records = self.records._replace(end=following.records.end) if self else following.records
             self.covered.update(following.covered)

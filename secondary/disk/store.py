@@ -69,7 +69,7 @@ SHORT_TABLE: Final = 16384
 
 @dataclass(slots=True)
 class _Commit:
-    """A batch that is not on the volumes yet."""
+    """The disk writes of a committed epoch that are not on the volumes yet."""
 
     batch: Batch
     spool: Spool
@@ -82,8 +82,8 @@ class DiskStore:
     """The disks of one guest: a complete epoch on the volumes, and later ones in the journal and in memory.
 
     One thread adds data, with admit(), spool(), commit(), write_ahead(), discard_admitted() and the resync methods.
-    Another may call sync() concurrently. Memory: at most three times the size of a journal area, if no epoch is
-    admitted before the previous one is durable.
+    Another may call sync() concurrently. Memory: at most 1.5 times the size of the journal, if no epoch is admitted
+    before the previous one is durable.
 
     An error in write_ahead() or sync() loses nothing: call it again once the disk is fixed. After an I/O error in a
     resync or a rollback, close the store and open another. The journal always describes the volumes correctly.
@@ -174,7 +174,7 @@ class DiskStore:
 
     @property
     def lock(self) -> threading.RLock:
-        """The only lock that admit() and commit() take. It is never held during I/O."""
+        """The lock of the writes in memory, and the only one that admit() and commit() take. Never held during I/O."""
         return self._memory
 
     @property
@@ -240,7 +240,7 @@ class DiskStore:
 
     @property
     def fill(self) -> float:
-        """The fraction of a journal area that the writes in memory would occupy."""
+        """The size of the unapplied writes in memory as a fraction of half the journal, the limit for one batch."""
         return min(self.waiting / self._journal.area, 1.0)
 
     def admit(self, new: WriteSet) -> None:
@@ -281,7 +281,7 @@ class DiskStore:
         return bool(self._admitted_spool)
 
     def commit(self, epoch: EpochId) -> None:
-        """Add the admitted writes to the replica. They are durable after write_ahead()."""
+        """Add the admitted writes to the replica as `epoch`, in memory. They are durable after write_ahead()."""
         self._require_state(DiskState.CONSISTENT)
         with self._memory:
             self.committed, self._committed_time = epoch, self._clock()
@@ -305,8 +305,8 @@ class DiskStore:
         self._spool_log.free(spool)
 
     def write_ahead(self) -> bool:
-        """Make the committed epochs durable. Waits only for the journal. Returns False if that is full until the next
-        sync(), or if the volumes are no longer a replica. Raises DiskFailedError.
+        """Make the committed epochs durable by appending them to the journal. Returns False if the journal is full
+        until the next sync(), or if the volumes are no longer a replica. Raises DiskFailedError.
         """
         with self._log:
             if self.state is not DiskState.CONSISTENT:
@@ -378,12 +378,13 @@ class DiskStore:
         return [(max(a, start), min(b, end)) for name, a, b in spans if name == disk and a < end and start < b]
 
     def _pending(self) -> list[WriteSet]:
-        """Return sets that cover all writes which may not be on the volumes. The caller holds `_memory`."""
+        """Return WriteSets covering all writes that may not be on the volumes. Needs the lock `_memory`."""
         queued = [self._resync.queued] if self._resync else []
         return [*_covering(self._commits), *queued, self._admitted_spool.covered, self._admitted]
 
     def hand_over(self) -> EpochId:
-        """Sync, and mark the volumes as in use by a guest. The caller then closes them and starts the guest.
+        """Apply all committed writes, and mark the volumes as in use by a guest. The caller then closes them and starts
+        the guest.
 
         Returns the epoch that is on the volumes. Raises DiskFailedError; then retry, or call begin_resync().
         """
@@ -415,13 +416,13 @@ class DiskStore:
     # ------------------------------------------------------------ the secondary VM
 
     def overlay(self) -> DiskOverlay:
-        """Return an empty disk overlay over the committed epoch. Each of its layers fits the journal."""
+        """Return an empty disk overlay over the committed epoch. Its size limit is what one journal batch holds."""
         return DiskOverlay(self, batch_capacity(self._journal.area))
 
     @property
     def overlay_log_full(self) -> bool:
-        """Whether the overlay log exceeds a journal area, so that a checkpoint is due. Unlike the overlay, the log also
-        grows if the secondary VM rewrites the same sectors.
+        """Whether the overlay log exceeds half the journal's size, so that a checkpoint is due. Unlike the overlay, the
+        log also grows if the secondary VM rewrites the same sectors.
         """
         return self.is_durable and self.overlay_log.length > self._journal.area
 
@@ -430,8 +431,8 @@ class DiskStore:
         return Geometry(self.sizes[disk], self._volumes.files[disk].sector)
 
     def read_committed(self, disk: str, offset: int, length: int) -> bytearray:
-        """Read whole sectors of the committed epoch. Waits for a sync() only if that epoch has spooled writes. Any
-        thread may call this. A commit during the call may be visible in part. Raises DiskError.
+        """Read whole sectors of the committed epoch. Waits for a sync() only if that epoch has writes in the spool
+        file. Any thread may call this. A commit during the call may be visible in part. Raises DiskError.
         """
         if self.has_committed_spool:
             self.sync()
@@ -477,7 +478,7 @@ class DiskStore:
         failpoints.point("disk.merged")
 
     def merge_log(self, will_merge: Callable[[list[WriteSet]], None]) -> bool:
-        """Write the overlay log that an earlier store has left to the volumes, as merge() does for an overlay.
+        """Write the overlay log that an earlier DiskStore has left to the volumes, as merge() does for an overlay.
         `will_merge` is called first, with its writes. Returns whether the log had any.
         """
         self._require_state(DiskState.CONSISTENT)
@@ -497,8 +498,8 @@ class DiskStore:
     # ------------------------------------------------------------ administration
 
     def resize(self, sizes: Mapping[str, int]) -> None:
-        """Set the size of each disk, in bytes, before the first commit. The volumes must be at least as large. They
-        keep their epoch; the primary compares the added regions. Raises DiskFailedError.
+        """Set the size of each disk, in bytes, before the first commit. The volumes must be at least as large. Their
+        data stays valid; the primary's resync compares the added regions. Raises DiskFailedError.
         """
         with self._files:
             if sizes == self.sizes:
@@ -514,9 +515,9 @@ class DiskStore:
                     resync.begin(None)  # the resume point does not cover the added regions
 
     def verify(self, inspect: Callable[[], Problem | None]) -> Problem | None:
-        """Check between two syncs that no other program has shrunk or overwritten a volume. A problem invalidates the
-        replica. `inspect` is called first, while no I/O is in progress. It updates the sizes of the volumes, and
-        returns any problem that it finds. Raises DiskFailedError.
+        """Check that no other program has shrunk or overwritten a volume. Return the problem, if any, and invalidate
+        the replica then. `inspect` is called first, while no I/O is in progress. It updates the sizes of the volumes,
+        and returns any problem that it finds. Raises DiskFailedError.
         """
         with self._files:
             if self._closed or self._error:
@@ -553,7 +554,9 @@ class DiskStore:
 
     @property
     def resume(self) -> ResumePoint | None:
-        """The resume point that holds once all queued writes are on the volumes. None: compare all regions."""
+        """The resume point that the direct resync reaches once its queued writes are on the volumes. None: there is no
+        such point, so a later session has to compare all regions.
+        """
         return resync.resume if (resync := self._resync) else None
 
     def begin_resync(self, point: ResumePoint | None = None) -> None:
@@ -656,7 +659,7 @@ class DiskStore:
         self.time = self._committed_time = when
 
     def _reset_content(self) -> None:
-        """Reset the description of the volumes' content, before the first superblock of a resync."""
+        """Clear the volumes' epoch, samples, undo log and overlay log in memory, before a resync stores its state."""
         self._undo_log.end = UndoEnd()
         self._discard_overlay_log()
         self.synced = self.committed = NO_EPOCH
@@ -694,7 +697,9 @@ class DiskStore:
         self._free_undo_log(superblock)
 
     def _discard_overlay_log(self) -> None:
-        """Discard the overlay log by starting a new version of the volumes. The next superblock makes that durable."""
+        """Discard the overlay log by advancing the number that its records must match. The next superblock stores that
+        number, which makes the discard durable.
+        """
         with self._log:
             self.overlay_log.begin(self._journal.number + 1)
 
@@ -707,7 +712,9 @@ class DiskStore:
     # ------------------------------------------------------------ batches
 
     def _recover(self, superblock: Superblock, *, untouched: bool, booted: bool) -> None:
-        """Decide whether the volumes can be trusted, and replay the journal or reopen the interrupted resync."""
+        """Check the volumes against the journal, and replay it or reopen an interrupted resync. Unless `untouched` (no
+        guest has written to them), start a new resync instead, with an undo log if the guest was `booted` from them.
+        """
         batches = self._journal.read_batches()
         if not untouched:
             self._reset_content()
@@ -808,5 +815,7 @@ class DiskStore:
 
 
 def _covering(commits: Sequence[_Commit]) -> list[WriteSet]:
-    """Return write sets whose ranges include all writes of `commits`. Their data must not be used."""
+    """Return write sets that show which ranges `commits` write. Use only their ranges, not their data, because the set
+    for spooled writes does not have the real data.
+    """
     return [writes for commit in commits for writes in (commit.spool.covered, commit.batch.writes) if writes.count]

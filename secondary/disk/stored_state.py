@@ -99,7 +99,7 @@ def before_images_of(superblock: Superblock) -> VolumeSamples:
 
 
 def samples_of(superblock: Superblock) -> VolumeSamples:
-    """Return a superblock's samples. The volumes match them regardless of how far the replay has progressed."""
+    """Return the samples in a journal's superblock. The volumes match them however much of the journal is applied."""
     return VolumeSamples.unpack(superblock.samples, superblock.disks)
 
 

@@ -35,7 +35,7 @@ LOGGED_MIB_MAX: Final = 8192
 
 
 class UndoLostError(Exception):
-    """The log cannot restore the volumes: it is full or damaged, or previous content cannot be read."""
+    """The undo log cannot roll a resync back: it is full or damaged, or a volume's previous content is unreadable."""
 
 
 class UndoLog:
@@ -69,7 +69,7 @@ class UndoLog:
             self.end = end
 
     def check_length(self) -> None:
-        """Raise UndoLostError if the file is shorter than `end`, for example because it was removed."""
+        """Raise UndoLostError if the log's file is shorter than the records written to it, as after its removal."""
         if self.file.size < self.end.length:
             raise UndoLostError(f"{self.file.name} was removed or truncated")
 
@@ -123,7 +123,7 @@ class UndoLog:
             yield Extent(offset + start, offset + end, None if blank else old[start:end])
 
     def _remember(self, disk: str, offset: int, sector: int) -> bool:
-        """Record that a sector is logged. Return False if it already was."""
+        """Note in memory that the log has the old content of the `sector` bytes at `offset`. Return False if known."""
         key, bit = (disk, offset // RUN), 1 << offset % RUN // sector
         logged = self._logged.pop(key, 0)
         self._logged[key] = logged | bit
@@ -146,7 +146,7 @@ class UndoLog:
         return _extended(end, record)
 
     def _read(self, at: int) -> bytes:
-        """Return the record at this offset, unverified."""
+        """Return the undo log's record at the byte offset `at`, without verifying its digest."""
         _, length = _HEADER.unpack_from(self.file.read(at, BLOCK))
         if length % BLOCK or not 0 < length <= min(_RECORD_MAX, self.end.length - at):
             raise UndoLostError(f"{self.file.name} is damaged")

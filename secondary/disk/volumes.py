@@ -33,11 +33,15 @@ class ReplicaVolumes:
         self.applied = AppliedRanges()  # of the batches since the volumes became consistent
 
     def sample_outside(self, replayed: WriteSet) -> None:
-        """Replace `samples` by ones outside `replayed`, the writes that a replay of the journal would repeat."""
+        """Choose new `samples` of the volumes that do not overlap `replayed`, the writes that a replay of the journal
+        would repeat. These samples stay valid even if a crash interrupts those writes.
+        """
         self.samples = self.samples.outside(replayed, self.files).including(self.applied.outside(replayed), self.files)
 
     def reset_history(self) -> None:
-        """Drop the recently written ranges and the before-images, before the volumes are resized or resynced."""
+        """Discard the before-images and the list of recently written ranges, from which new samples are chosen. Call
+        this before the volumes are resized or resynced.
+        """
         self.applied, self.before_images = AppliedRanges(), VolumeSamples(dict.fromkeys(self.files, ()))
 
     def write(self, writes: WriteSet) -> None:
@@ -66,7 +70,7 @@ class ReplicaVolumes:
                 file.sync()
 
     def complete_samples(self) -> None:
-        """Sample the head of each synced volume that has no other samples."""
+        """Add samples from the first bytes of each volume that has no samples yet. The volumes must be synced."""
         self.samples = self.samples.completed(self.files)
 
     def require_valid(self, writes: WriteSet) -> None:

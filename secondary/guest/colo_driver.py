@@ -46,12 +46,12 @@ class VmCreated:
 
 @dataclass(frozen=True, slots=True)
 class VmReadable:
-    """The VM that is being compared may have output."""
+    """An event: the secondary VM may have sent output for the comparator to read."""
 
 
 @dataclass(frozen=True, slots=True)
 class TurnDue:
-    """The comparator's next turn is due: its last one has left work, and the other guests have been served since."""
+    """An event: the comparator may run again. It has stopped with work left, so that other guests could be served."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +160,7 @@ class SecondaryVmDriver:
 
     @property
     def delays_switchover(self) -> bool:
-        """Whether a switchover should wait for the replica's domain, because COLO has just ended."""
+        """Whether a switchover should wait, because COLO has just ended and the replica has no prepared domain yet."""
         return self.machine.delays_switchover(self._clock(), preparing=self._worker.is_preparing)
 
     def on_request(self, attempt: int | None, interval_ns: int) -> NextEvent:
@@ -169,7 +169,9 @@ class SecondaryVmDriver:
         return colo.VmRequested(attempt, self._clock())
 
     def follow(self) -> NextEvent:
-        """Return ReplicaChanged if COLO is in use. Call this after each event of the guest's SecondaryMachine."""
+        """Return the ReplicaChanged event that makes the secondary VM's state machine reread the replica's state, or
+        None if COLO is not in use. Call this after each event of the guest's SecondaryMachine.
+        """
         return colo.ReplicaChanged() if self.machine.is_active or self.report.lost else None
 
     def on_feed(self, peer: Peer, header: Header, payload: BytesLike) -> NextEvent:
@@ -190,7 +192,7 @@ class SecondaryVmDriver:
 
     def send_output_ack(self, step: ev.SendOutputAck) -> None:
         """Send an OUTPUT_ACK once the VM's disk writes are durable. If the ack is lost, or the sync of those writes
-        fails, the next output ack or a checkpoint releases its frames.
+        fails, the next output ack or a checkpoint releases the packets that it covers.
         """
         assert self._feed is not None, "frames have been compared"
         overlay = self._instance.overlay if self._instance else None
@@ -203,7 +205,7 @@ class SecondaryVmDriver:
             self._log_overlay()
 
     def _log_overlay(self) -> None:
-        """Start one sync of the overlay log, for all output acks that are waiting."""
+        """Start to make the secondary VM's disk writes durable in the overlay log, for the waiting output acks."""
         count = len(self._waiting_acks)
         self._replica_jobs.submit(lambda: OverlayLogged(count, self._worker.disks.log_overlay()))
 
@@ -268,8 +270,8 @@ class SecondaryVmDriver:
         return None
 
     def _take_turn(self, add_work: Callable[[Comparator], colo.VmFailed | None]) -> NextEvent:
-        """Call `add_work` to queue work in the comparator, and run that for one turn if the guest is within its share
-        of time. Return the first resulting event. All time for the guest's frames is spent and charged here.
+        """Call `add_work` to queue work in the comparator, and run the comparator briefly unless the guest has used up
+        its share of the server thread. Charge the time to that share, and return the first resulting event.
         """
         if self._instance is None or (comparator := self._comparator) is None:
             return None
@@ -299,8 +301,8 @@ class SecondaryVmDriver:
         return self._next_result()
 
     def _charge(self, instance: VmInstance, turn_ns: int) -> bool:
-        """Charge the guest's share of time for a turn, and for the VM's disk requests since the last turn, whose
-        threads compete for the interpreter lock. Return whether the guest keeps delaying others.
+        """Count a comparator run of `turn_ns`, and the CPU time of the VM's disk requests since the last one, against
+        the guest's share of the server thread. Return whether the guest keeps delaying others.
         """
         before_ns, self._disk_ns = self._disk_ns, overlay.cpu_ns if (overlay := instance.overlay) else self._disk_ns
         threads_ns = self._disk_ns - before_ns

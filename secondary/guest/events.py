@@ -33,8 +33,8 @@ class ReplyReady:
 
 @dataclass(frozen=True, slots=True)
 class ConflictStored:
-    """A split brain has been stored in the ownership record, so `refusal` may now be sent. In this order, `status`
-    already shows the split brain when the refused engine exits.
+    """A split brain has been stored in the ownership record, so `refusal` may now be sent to the primary. It is sent
+    only now, so that `status` already shows the split brain when the refused engine exits.
     """
 
     refusal: ev.SendRefused
@@ -48,7 +48,9 @@ class PollDone:
 
 @dataclass(frozen=True, slots=True)
 class JobsDone:
-    """One thread has completed the jobs for which GuestDriver.await_jobs() waits. The `remaining` threads are next."""
+    """One of a guest's threads has completed the jobs that were queued on it, for GuestDriver.await_jobs(). The driver
+    next waits for the `remaining` threads in turn, and then completes the future `closed`.
+    """
 
     closed: Future[bool]
     remaining: Sequence[JobQueue[JobsDone]]

@@ -88,8 +88,8 @@ class Fencer:
         self._name = self._address = ""  # of the session's guest and its primary
 
     def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool = True) -> Problem | None:
-        """Create the fence for a new session's primary at `address`, or a dummy unless `needs_fence`. Return why that
-        has failed, or None.
+        """Create the fence for a new session's primary at `address`. Return None on success, and otherwise the problem.
+        Without `needs_fence`, create a placeholder that fences nothing.
         """
         self.close()
         self._name, self._address = info.name, address
@@ -101,12 +101,12 @@ class Fencer:
         return None
 
     def test_fence(self) -> Problem | None:
-        """Test the fence without affecting the old guest. Call this on another thread, so that it delays no fence."""
+        """Test the fence without stopping anything, and return its problem. Use another thread, to delay no fence."""
         fence = self._fence
         return fence.check() if fence is not None else None
 
     def check_ready(self) -> Problem | None:
-        """Check that there is a fence, and that the ownership record is writable, by rewriting it unchanged."""
+        """Return a problem if no fence is usable, or if the ownership record cannot be rewritten unchanged."""
         if self._fence is None:
             return self._no_fence
         try:
@@ -128,7 +128,7 @@ class Fencer:
     def fence(
         self, attempt: int, term: int, epoch: int, since_ns: int, *, returned: Callable[[], bool] = lambda: False
     ) -> ev.FenceDone:
-        """Fence the old guest, so that `epoch` can be promoted in `term`. The failover record is written first. It
+        """Fence the primary's host, so that `epoch` can be promoted in `term`. The failover record is written first. It
         remains after a failure, because the fence may still have stopped the guest.
 
         `since_ns` is the time of the primary's last message, and only a later power-off counts. Once `returned()` is

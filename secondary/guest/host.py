@@ -52,7 +52,7 @@ class Host:
 
 
 class Guests(Protocol):
-    """The part of GuestTable that a driver uses, on the server thread."""
+    """The methods of the secondary's table of all guests that one guest's driver may call, on the server thread."""
 
     def isolating(self, uuid: str) -> AbstractContextManager[None]: ...
     def publish(self, uuid: str) -> None: ...
@@ -64,7 +64,7 @@ class Guests(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaFacts:
-    """What a preflight check needs from a guest's driver."""
+    """The facts about a guest's existing replica and session that the reply to `checkpointd check` depends on."""
 
     protected_from: str = ""  # the location of another domain with the guest's UUID that has the session, if any
     lineage: Lineage | None = None  # of the memory replica

@@ -46,7 +46,7 @@ class PeerLiveness:
         self._fitness = NO_EVIDENCE, 0  # in the last heartbeat, and when that arrived
 
     def start_session(self, host: HostIdentity) -> None:
-        """Track a new primary whose guest runs on `host`."""
+        """Restart the heartbeat timeout and clear the stored fitness, for a new primary whose guest runs on `host`."""
         timeouts, now_ns = self._timeouts, self._clock()
         self._host = host
         self._fitness = NO_EVIDENCE, 0

@@ -92,8 +92,9 @@ class FailoverMonitor:
         self._switchover_check = JobThread(f"switchover-{uuid[:8]}")
 
     def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool) -> None:
-        """Start a job that creates the fence for a new session. If the guest needs another CPU, QEMU or configuration
-        than in the last session, also discard the last result of checking that this host could start it.
+        """Start a job that prepares to fence a new session's primary at `address`. If the guest needs another CPU, QEMU
+        or configuration than in the last session, also discard the last result of checking that this host could start
+        it.
         """
         if _needs(info) != self._needs:
             self._needs, self._host_problem = _needs(info), CHECK_PENDING
@@ -102,7 +103,9 @@ class FailoverMonitor:
         )
 
     def check_if_due(self, info: DomainInfo, now_ns: int) -> None:
-        """Start a check of the fence and the host if one is due."""
+        """If they are due, start the background checks that the primary's host can be fenced, and that this host could
+        start the guest. The results are queued as the events FenceChecked and HostChecked.
+        """
         if self.due_ns is None or now_ns < self.due_ns:
             return
         self.due_ns = None
@@ -128,20 +131,22 @@ class FailoverMonitor:
             self.due_ns = self._clock()
 
     def check_switchover(self, info: DomainInfo) -> None:
-        """Start the check for a SWITCHOVER_REQUEST, unless it is running."""
+        """Start a background check that this host could start the guest now, as a switchover requires, unless one is
+        running. The result is queued as the event SwitchoverChecked.
+        """
         self._switchover_check.start(lambda: self._events.put(self._check_switchover(info)))
 
     def on_fence_checked(self, event: FenceChecked) -> Problem | None:
         """Store the result of a check that the primary's host can be fenced, and schedule the next check. Return the
-        problem that it has found, unless this session has had the same result just before.
+        problem that the check has found, or None if there is none or this session's previous check found the same.
         """
         self.due_ns = self._clock() + (0 if event.new_session or self._must_repeat else CHECK_INTERVAL_NS)
         before, self.fence_problem = self.fence_problem, event.problem
         return event.problem if event.new_session or event.problem != before else None
 
     def on_host_checked(self, event: HostChecked) -> bool:
-        """Store the result of a host check, and return whether it differs from the last one. A result for an earlier
-        domain with other needs is discarded, and the check is repeated.
+        """Store the result of a check that this host could start the guest, and return whether it has changed. If the
+        guest now needs another CPU, QEMU or configuration than was checked, discard the result and check again.
         """
         if event.needs != self._needs:
             self._must_repeat = True

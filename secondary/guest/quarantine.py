@@ -34,7 +34,7 @@ RESET_DELAY_NS: Final = 300_000_000_000  # without an error, after which the nex
 
 
 class Backoff:
-    """The delay between one guest's internal error and its next driver."""
+    """The delay before a quarantined guest's driver is restarted. It doubles if the internal error repeats."""
 
     def __init__(self) -> None:
         self.due_ns = 0
@@ -168,8 +168,8 @@ class Quarantine:
         return False
 
     def driver_with_replica(self, record: Ownership) -> GuestDriver | None:
-        """Return the failed driver if its successor has to take the replica over. Otherwise return None, and the next
-        advance() closes the replica. Call this after advance() has returned True.
+        """Return the failed driver if its replica is still valid under `record`, so that the next driver can take it
+        over. Otherwise return None, and the next advance() closes the replica. Call this once advance() returns True.
         """
         driver = self._driver if self.may_have_replica else None
         if driver and driver.session:
@@ -181,7 +181,7 @@ class Quarantine:
 
     def evict(self, *, replica: bool) -> bool:
         """Return whether the quarantined guest's volumes are closed, as an eviction requires. With `replica`, also give
-        up the replica of the failed driver once that has stopped, so that advance() closes it.
+        up the replica of the failed driver once that driver has stopped, so that advance() closes it.
         """
         if replica and self._phase is _Phase.STOPPED:
             self.may_have_replica = False

@@ -168,7 +168,7 @@ def reclaimable(guest: DomainInfo, host: HostFacts) -> list[str]:
 
 
 def reclaimed(guest: DomainInfo, host: HostFacts) -> HostFacts:
-    """Return the host's facts as they would be after freeing the retained memory that reclaimable() lists."""
+    """Return `host` as it would be after freeing the retained memory of all other guests that have no session."""
     capacity, freed = host.capacity, reclaimable(guest, host)
     if capacity is None or not freed:
         return host
@@ -200,17 +200,17 @@ def drill_shortage(guest: DomainInfo, buffers: int, capacity: Capacity, replicas
 
 
 def _local_cost(ram: int, capacity: Capacity) -> int:
-    """Return the bytes of `memory_free` that `ram` bytes of a guest take. On Xen, dom0 holds only their mappings."""
+    """Return the bytes of host memory that `ram` bytes of a guest take. On Xen, that is only their mappings in dom0."""
     return max(0, ram) // PAGE_SIZE * (capacity.mapping_cost if capacity.xen else PAGE_SIZE)
 
 
 def _replica_cost(ram: int, capacity: Capacity) -> int:
-    """Return the bytes of `memory_free` that `ram` bytes of a replica take, including its pages' checksums."""
+    """Return the bytes of host memory (on Xen, dom0's) that a replica of `ram` bytes takes, with its page checksums."""
     return _local_cost(ram, capacity) + max(0, ram) // PAGE_SIZE * PER_PAGE
 
 
 def _reserved(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:
-    """Return the bytes of `memory_free` that these replicas have yet to allocate."""
+    """Return the bytes of the host's free memory (on Xen, dom0's) that these replicas have yet to allocate."""
     return sum(_replica_cost(each.reserved_bytes - each.replica_bytes, capacity) for each in replicas)
 
 
@@ -221,7 +221,9 @@ def _unassigned(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:
 
 
 def _domain_growth(ram: int, vcpus: int, allocated: int | None) -> int:
-    """Return the bytes that Xen has yet to assign to a domain. `allocated`: None if the domain does not exist."""
+    """Return the bytes that Xen has yet to assign to a domain with `ram` bytes, of which it has `allocated` already. If
+    that is None, the domain does not exist, and the result includes Xen's overhead for it.
+    """
     if allocated is None:
         return ram + ram // PAGING_SHARE + PER_VCPU * vcpus + PER_DOMAIN
     return max(0, ram - allocated)
@@ -321,7 +323,7 @@ def _spill_space(guest: DomainInfo, host: HostFacts) -> Iterator[CheckResult]:
 
 
 class ReadinessCheck:
-    """Gathers the facts of this host, and applies assess(). Thread-safe."""
+    """Checks whether this host could keep a guest's replica, and start the guest from it. Thread-safe."""
 
     def __init__(
         self,
@@ -345,7 +347,9 @@ class ReadinessCheck:
         self._spill_warning_logged = False
 
     def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
-        """Return the results of all readiness rules. Takes about a second, and blocks if a file system hangs."""
+        """Check whether this host could keep and start the guest, and return each rule's result. `colo`: also count the
+        memory of a secondary VM. Takes about a second, and blocks if a file system hangs.
+        """
         facts = self._configured(guest, resolve=True)
         if first_refusal(assess(guest, replace(facts, is_guests_host=False))) is None:  # a probe runs guest settings
             try:

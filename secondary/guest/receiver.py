@@ -75,7 +75,7 @@ ReceiverEvent = AdmissionDone | PartRejected | PartCommitted | WrittenAhead
 
 
 class BlockedPart(NamedTuple):
-    """A complete part for which there is no space."""
+    """A completely received part whose admission waits for memory or for space in the journal."""
 
     session: int
     part: Part
@@ -127,7 +127,7 @@ class EpochReceiver:
     # ------------------------------------------------------------ from the driver
 
     def start_session(self, hello: messages.Hello) -> None:
-        """Discard the previous session's frames, and create the assembler for the new one."""
+        """Discard the previous session's frames, and prepare to receive the parts of the session that `hello` opens."""
         self._discard()
         self.assembler = EpochAssembler(
             hello.info,
@@ -188,7 +188,7 @@ class EpochReceiver:
 
     @property
     def waits_for_sync(self) -> bool:
-        """Whether a part cannot be acked until the volumes have caught up."""
+        """Whether a part cannot be acked because the journal is full, until its writes are synced to the volumes."""
         return self._unjournalled is not None or self._is_blocked_by_disks
 
     @property
@@ -196,7 +196,7 @@ class EpochReceiver:
         return self._blocked is not None and isinstance(self._blocked.error, JournalFullError)
 
     def on_disks_synced(self) -> None:
-        """Continue with the part that waits for the volumes, if any."""
+        """After a sync of the volumes has freed journal space, retry any admission or journal write that lacked it."""
         if (epoch := self._unjournalled) is not None:
             self._unjournalled = None
             self._jobs.submit(self._write_ahead, epoch)
@@ -233,7 +233,7 @@ class EpochReceiver:
                 part.drop_pages()
 
     def yield_memory(self) -> None:
-        """Drop an unreachable primary's partial part if other guests wait for its memory."""
+        """Drop the incompletely received part of an unreachable primary, if other guests wait for its memory."""
         if self.assembler:
             self.assembler.yield_memory()
 
@@ -244,7 +244,7 @@ class EpochReceiver:
             self.assembler.restart_part()
 
     def acked(self, epoch: int, part: int, *, final: bool) -> None:
-        """Advance the assembler past a part that was just acked, and admit the next part if it is complete already."""
+        """After the ack of a part, move on to receiving the next part, and admit that if it is complete already."""
         result = self.assembler.acked(epoch, part, final=final) if self.assembler else None
         if isinstance(result, Part):
             self._admit(result, may_run_inline=False)  # the driver is in the middle of an event
@@ -252,7 +252,7 @@ class EpochReceiver:
             self._reply(result)
 
     def commit(self, epoch: int, *, write_ahead: bool) -> None:
-        """Commit an acked epoch, inline or as a job. With `write_ahead`, then write its disk writes to the journal."""
+        """Commit an acked epoch, here or on the replica thread. `write_ahead`: then store its writes in the journal."""
         part = self._final.pop(epoch)
         if not (part is self._inline_part and self._try_inline(part, partial(self._commit, part))):
             self._jobs.submit(self._commit, part)
@@ -382,7 +382,9 @@ class EpochReceiver:
         return self._reject(session, part, error)
 
     def _may_wait(self, error: CheckpointdError) -> bool:
-        """Return whether a part that failed with `error` should wait for a disk sync or for the replica's removal."""
+        """Return whether a part whose admission failed with `error` should be kept and retried instead of rejected.
+        That is so if a disk sync, or dropping the replica, can make room for it.
+        """
         if isinstance(error, TooLargeError | BufferFullError):
             return self._machine.state is SecondaryState.STANDBY
         return isinstance(error, JournalFullError | NoSpaceError)
@@ -392,7 +394,7 @@ class EpochReceiver:
         return self._machine.accepts_epochs and self._assembler_of(session, part) is not None
 
     def _assembler_of(self, session: int, part: Part) -> EpochAssembler | None:
-        """Return the assembler if `session` is the current one and has not advanced beyond `part`; otherwise None."""
+        """Return the EpochAssembler that collects `part`; None if `session` is obsolete, or is past that part."""
         assembler = self.assembler if session == self._machine.session.number else None
         return assembler if assembler and assembler.current == (part.epoch, part.number) else None
 

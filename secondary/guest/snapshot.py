@@ -48,7 +48,9 @@ class ReplicaSnapshot:
     # ------------------------------------------------------------ on the replica thread
 
     def attach(self, info: DomainInfo, static_records: bytes, replica: Replica, store: DiskStore | None) -> None:
-        """Let the reader use a complete replica, and the store of its disks."""
+        """Connect the snapshot to a complete `replica` and its disks (`store`), and wake the thread in wait_attached(),
+        such as a drill's, which may then call copy().
+        """
         self.info, self.static_records, self.pages = info, static_records, replica.populated.count()
         self._replica, self._store = replica, store
         self.disks = store.new_snapshot(self._limit) if store else None
@@ -64,7 +66,9 @@ class ReplicaSnapshot:
     # ------------------------------------------------------------ on any thread
 
     def end(self, reason: str) -> None:
-        """Fail all further reads, and stop preserving sectors. The first reason is kept. Never blocks."""
+        """End the snapshot: further reads fail with `reason`, and disk sectors are no longer saved before commits
+        overwrite them. A repeated call keeps the first reason. Never blocks.
+        """
         self.ended = self.ended or reason
         if self.disks:
             self.disks.close()
@@ -73,7 +77,7 @@ class ReplicaSnapshot:
     # ------------------------------------------------------------ on the reader's thread
 
     def wait_attached(self) -> None:
-        """Block until attach(). Raises StateError after end()."""
+        """Block until attach() has connected the snapshot to a replica. Raises StateError if the snapshot has ended."""
         self._decided.wait()
         self._require_open()
 

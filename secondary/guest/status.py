@@ -92,7 +92,9 @@ class GuestReporter:
         fence_problem: Problem | None = None,
         secondary_vm: SecondaryVmStatus | None = None,
     ) -> ReplicaStatus:
-        """Build the guest's status, without what add_measurements() adds. `now`: ns on the driver's clock."""
+        """Build the guest's status from its state machine and the arguments, without the statistics that are added when
+        it is read. `not_ready`: why the guest could not fail over now. `now`: ns on the driver's clock.
+        """
         machine, info = self._machine, hello.info if hello else None
         state = machine.state
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
@@ -135,7 +137,9 @@ class GuestReporter:
             self._epochs = session.acked or None, session.committed
 
     def with_progress(self, status: ReplicaStatus, age_ns: int, detector: FailureDetector | None) -> ReplicaStatus:
-        """Return a `status` from `age_ns` ago with the current epochs and ages. Thread-safe."""
+        """Return `status`, published `age_ns` ago, with the current acked and committed epochs, and the current ages of
+        the last epoch and heartbeat. Thread-safe.
+        """
         acked, committed = status.acked_epoch, status.committed_epoch
         epoch_age_ns = aged(status.epoch_age_ns, age_ns)
         if status.state is SecondaryState.STANDBY and (acked_ns := self.acked_ns):

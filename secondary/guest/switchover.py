@@ -36,7 +36,9 @@ def reply_from_record(
 
 
 class SwitchoverResponder:
-    """Sends the outcome of a HANDOVER on the connection on which it arrived: a restarted secondary has no session."""
+    """Replies to a primary's HANDOVER with the outcome of the switchover. It uses the connection on which the HANDOVER
+    arrived, because a restarted secondary has no session.
+    """
 
     def __init__(self, machine: SecondaryMachine, server: ReplicationServer) -> None:
         self._machine = machine

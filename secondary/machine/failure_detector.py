@@ -60,8 +60,8 @@ class FailureDetector:
         self._heartbeat = (count, sent_ns)
 
     def extend_for_round_trip(self, round_trip_ns: int) -> bool:
-        """Raise the minimum timeout to ROUND_TRIPS_LOST round trips, if that exceeds the configured timeout. Return
-        whether the minimum has grown. A `round_trip_ns` of 0 means unknown, and changes nothing.
+        """Raise the minimum heartbeat timeout to ROUND_TRIPS_LOST round trips, if that exceeds the configured timeout.
+        Return whether the minimum has grown. A `round_trip_ns` of 0 means unknown, and changes nothing.
         """
         before_ns = self._min_timeout_ns
         if round_trip_ns:
@@ -114,8 +114,8 @@ class FailureDetector:
         return idle_ns if self._progress is not None and reachable and idle_ns > self._stuck_ns else 0
 
     def stuck_for(self, now_ns: int) -> int:
-        """Return how long the peer has made no progress, at the first call after it has become stuck. Otherwise return
-        0.
+        """Return how long the peer has made no progress, if that exceeds `stuck_ns`, and otherwise 0. Each period
+        without progress is reported only once: later calls return 0.
         """
         if self._stuck_reported or not (idle_ns := self.idle_for(now_ns)):
             return 0

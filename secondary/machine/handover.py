@@ -15,7 +15,7 @@ from checkpointd.wire.messages import HandoverOutcome, HandoverReply
 
 def from_machine(machine: MachineState, term: int, epoch: int) -> HandoverReply | None:
     """Return the reply to a HANDOVER of `epoch` in `term`: RUNNING once the guest was started here, or PENDING while it
-    may still be. Otherwise, or if the arbiter forbids messages, return None; from_record() then decides.
+    may still be. Otherwise return None, also if the arbiter forbids all replies, as after a cluster's claim.
     """
     if machine.muted:
         return None

@@ -80,8 +80,9 @@ def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
 
 def supervisor_refusal(machine: MachineState, session: int, is_running: Callable[[], bool]) -> messages.Refused | None:
     """Return the REFUSED message that reports a failover to the old primary's supervisor. Return None if the guest has
-    not failed over to this host, or the arbiter forbids messages. Also return None if the guest has since left this
-    host (`is_running` returns False), and the supervisor's `session` is not the one that failed over.
+    not failed over to this host, or if the arbiter forbids all replies, as after a cluster's claim. Also return None if
+    the guest has since left this host (`is_running` returns False), and the supervisor's `session` is not the one that
+    failed over.
     """
     later_engine = machine.state in PROMOTED and machine.session.number != session
     if machine.muted or not machine.failed_over or (later_engine and not is_running()):

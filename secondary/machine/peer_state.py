@@ -37,7 +37,9 @@ class PeerState:
         self.last_contact_ns = now_ns - unreachable_ns
 
     def on_message(self) -> None:
-        """Record a message from the session's engine or its supervisor."""
+        """Mark the primary as no longer timed out, after a message from the session's engine or its supervisor. If
+        another engine is waiting to take the session over, this message rejects it.
+        """
         self.unreachable_ns = 0
         if self.competitor is CompetingEngine.WAITING:
             self.competitor = CompetingEngine.REJECTED

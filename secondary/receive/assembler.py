@@ -52,7 +52,7 @@ class PartBuffer:
         self.frames[sequence] = section, payload
 
     def finish(self, end: PartEnd) -> None:
-        """Store PART_END, which has the length of the part. Raises FrameError."""
+        """Store `end`, the PART_END frame that gives this part's number of frames and bytes. Raises FrameError."""
         if _size(end) > self._limit:
             raise FrameError("nbytes", f"is {end.nbytes}, which exceeds the limit of {self._limit}")
         if any(sequence >= end.frames for sequence in self.frames):
@@ -74,7 +74,7 @@ class PartBuffer:
             self.memory.resize(0)
 
     def join(self) -> Part | None:
-        """Return the Part once all frames have arrived. It then owns the memory. Raises FrameError."""
+        """Return the Part once all frames have arrived, and pass it their memory reservation. Raises FrameError."""
         end = self.end
         if end is None or len(self.frames) < end.frames:
             return None
@@ -144,7 +144,7 @@ class EpochAssembler:
         urgent: Callable[[], bool] = lambda: False,
     ) -> None:
         """Start at `first_epoch`, and ignore the frames of earlier epochs. `urgent` returns whether the guest has a
-        replica, which gives its parts precedence in the `budget`.
+        replica, which gives its parts precedence in `budget`, the memory that all guests share for received frames.
         """
         self._info = info
         self._key = key
@@ -256,14 +256,14 @@ class EpochAssembler:
         self._begin(*self.current)
 
     def yield_memory(self) -> None:
-        """Drop the incomplete current part if other guests wait for memory. Call this while the primary is unreachable.
-        The part is otherwise kept, or a slow host would never complete one.
+        """Drop the frames of the incomplete current part, if other guests wait for memory. Call this only while the
+        primary is unreachable, because a slow but reachable primary would otherwise never complete a part.
         """
         if not self._current.complete and self._current.memory.is_wanted:
             self.restart_part()
 
     def discard(self) -> None:
-        """Discard all frames."""
+        """Discard all frames that are being assembled, and expect the current epoch again from its first part."""
         self._abort_epoch(self._current.epoch)
 
     # ------------------------------------------------------------ parts

@@ -20,8 +20,8 @@ MAX_OVERTAKES: Final = 16
 
 
 class ReceiveBuffer(NamedTuple):
-    """The three memory budgets for incoming data, of a host or of one guest. They are separate, because what an epoch
-    retains until its commit must never take the memory that its next part needs.
+    """The three memory budgets of a host or of one guest: for incoming parts, pre-copy pages and disk writes. They are
+    separate, so that what an epoch retains until its commit never takes the memory that its next part needs.
     """
 
     parts: Budget  # from their first frame until their admission or, for a final part, its commit
@@ -41,8 +41,8 @@ class ReceiveBuffer(NamedTuple):
         return cls(parts, Budget(size // 2), Budget(size // 2, allowance // 2))
 
     def maximum(self, guests: int) -> int:
-        """Return the most bytes of receive buffer that this number of `guests` can reserve together: each budget's
-        shared limit, and the uncharged allowance of all guests but the one that fills the limit.
+        """Return the most bytes of receive buffer that this number of `guests` can reserve together. For each budget,
+        that is its shared pool, plus the small allowance that each further guest may use outside the pool.
         """
         others = max(0, guests - 1)
         return sum(each.limit + (each.spare if others else 0) + others * each.allowance for each in self)
@@ -100,7 +100,7 @@ class Budget:
 
     @property
     def used(self) -> int:
-        """The bytes of the reservations of all accounts."""
+        """The bytes that all guests together have reserved from this budget."""
         return self.pool.used
 
     @property
@@ -111,13 +111,15 @@ class Budget:
         return self.pool.steps
 
     def progressed(self) -> None:
-        """Count a step of long work for which this guest's parts wait, such as the commit of a large epoch."""
+        """Count one step of progress in long work for this guest, such as the commit of a large epoch. While the count
+        grows, the replies to QUERY keep the primary from timing out on a part that waits for this work.
+        """
         with self.pool.lock:
             self.steps += 1
             self.pool.steps += bool(self.charged)
 
     def account(self) -> Budget:
-        """Return the budget for another guest. It shares the limit and the queue."""
+        """Return a Budget for another guest, which shares this one's memory limit and queue of waiting reservations."""
         account = Budget(self.limit, self.allowance, spare=self.spare)
         account.pool = self.pool
         return account
@@ -140,11 +142,11 @@ class Reservation:
             return self._resize(size)
 
     def claim(self, size: int, *, urgent: bool) -> bool:
-        """Reserve at least `size` bytes in total. Return False if that exceeds the budget, or if others are queued
-        ahead. The reservation then waits in the queue for shared memory until a later call succeeds, except while an
-        earlier part of the same guest holds memory.
+        """Reserve at least `size` bytes in total. Return False if that exceeds the budget, or if other reservations are
+        queued ahead. This one then stays queued until a later call succeeds, unless its guest has another reservation.
 
-        `urgent`: the guest has a replica, so output may be waiting. Only then may it use its uncharged allowance.
+        `urgent`: the guest has a replica, so its output may be waiting. Only then may it use its allowance, a small
+        amount of memory that does not count against the shared limit.
         """
         pool = self._pool
         with pool.lock:
@@ -165,7 +167,7 @@ class Reservation:
             return True
 
     def release(self) -> None:
-        """Free the memory and leave the queue. Idempotent."""
+        """Return the reserved bytes to the budget, and leave its queue of waiting reservations. Idempotent."""
         with self._pool.lock:
             self._pool.waiting.pop(self, None)
             self._resize(0)
@@ -190,7 +192,7 @@ class Reservation:
 
     @property
     def is_behind(self) -> bool:
-        """Whether this reservation is queued behind another one."""
+        """Whether another reservation is ahead of this one in the queue for the budget's memory."""
         with self._pool.lock:
             return self._is_behind()
 
@@ -199,11 +201,13 @@ class Reservation:
         return self in waiting and waiting[self] > min(waiting.values())
 
     def _others(self) -> int:
-        """Return the bytes of the account's other reservations."""
+        """Return the bytes that the same guest's other reservations hold in this budget."""
         return self._budget.reserved - self.size
 
     def _charge(self, size: int) -> int:
-        """Return the bytes that the account is charged if this reservation has `size` bytes."""
+        """Return the bytes that the guest would take from the shared limit if this reservation had `size` bytes: all
+        that it has reserved, or 0 if that fits its own small allowance.
+        """
         total = self._budget.reserved + size - self.size
         return total if total > self._allowance else 0
 

@@ -181,7 +181,9 @@ class Part:
     _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)  # for that field
 
     def keep_pages(self) -> None:
-        """Prevent drop_pages() from now on. Raises PagesDroppedError if it has been called. Thread-safe."""
+        """Keep this part's pages from being freed for other guests by drop_pages(). Raises PagesDroppedError if they
+        already were. Thread-safe.
+        """
         with self._lock:
             if self._keeps_pages is False:
                 raise PagesDroppedError(

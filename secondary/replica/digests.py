@@ -32,7 +32,9 @@ class DigestsComputed:
 
 
 class DigestSender:
-    """Sends the digests of all pages. Each frame is computed once the previous one is queued, which bounds memory."""
+    """Sends the primary the digests of all of a replica's pages, so that a full sync can skip equal ones. Each frame is
+    computed once the previous one is queued, which bounds memory.
+    """
 
     def __init__(
         self, hello: Hello, source: DigestSource, jobs: JobQueue[DigestsComputed], server: ReplicationServer, peer: Peer
@@ -66,7 +68,7 @@ class DigestSender:
         self._jobs.submit(lambda: DigestsComputed(self, self._source.digests(first, count)))
 
     def on_computed(self, digests: bytes) -> None:
-        """Send the computed `digests` as the next frame, and start to compute the following one."""
+        """Send a batch of the replica's page `digests` to the primary, and start to compute the next batch."""
         if self._done:
             return
         payload = self._first.to_bytes(8, "little") + digests

@@ -35,7 +35,7 @@ class SpillError(NoSpaceError):
 
 @dataclass(frozen=True, slots=True)
 class PrecopySpace:
-    """Where one guest's pre-copy parts are kept."""
+    """The memory budget and the directory of the spill file for one guest's pre-copy buffer."""
 
     budget: Budget
     directory: Path  # of the spill file
@@ -66,7 +66,9 @@ class PrecopyBuffer:
             raise BufferFullError(f"There is no space for pre-copy parts beside the replica. {error}") from error
 
     def verify_bases(self, part: Part, key: native.DigestKey) -> None:
-        """Verify a part's deltas against the pages that merge() would produce. Raises DeltaBaseError and SpillError."""
+        """Verify that each delta of `part` was computed against this host's latest content of its page, which is in
+        this buffer or else in the replica. Raises DeltaBaseError and SpillError.
+        """
         for bases, words, deltas in self._batches(part):
             with self._loaded(words), self._image.lock:
                 bases.verify(deltas, key)
@@ -204,7 +206,7 @@ class PrecopyBuffer:
 
     @contextmanager
     def _loaded(self, words: bytes) -> Iterator[None]:
-        """Return a context in which any pages of `words` in the spill file are in memory too. Raises SpillError."""
+        """Load the pages of `words` (pfn words) that are in the spill file, for a `with` block. Raises SpillError."""
         pfns = [pfn for pfn in iter_words(words) if pfn in self._spilled] if self._spill else []
         try:
             if self._spill and pfns:
@@ -218,7 +220,9 @@ class PrecopyBuffer:
                 self._memory.free(first, count)
 
     def _read(self, spill: SpillFile, pfns: Sequence[int]) -> bytes:
-        """Read these pages from `spill` as a PAGE_DATA record. Raises OSError, also if a page in use is corrupt."""
+        """Read these pages from `spill` as a PAGE_DATA record. Raises OSError, also for a wrong checksum of a page
+        whose current content is in that file.
+        """
         pages = spill.read(pfns)
         if any(pfn in self._spilled for pfn in self._checksums.mismatches(pfns, pages)):
             raise OSError(errno.EIO, "A page has a wrong checksum")

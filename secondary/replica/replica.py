@@ -74,8 +74,8 @@ class Replica(Image):
     def digests(self, key: native.DigestKey, first: int, count: int) -> bytes:
         """Return the concatenated digests of `count` pages from pfn `first`, computed with `key`.
 
-        Before the first commit, this also stores the pages' checksums, which a commit would otherwise do: a full sync
-        does not send a page whose digest matches.
+        Before the first commit, also store these pages' checksums. A full sync omits each page whose digest matches, so
+        no commit would compute the checksum of such a page.
         """
         with self.lock:
             checksums = self.checksums if self.state is ImageState.SYNCING else None

@@ -93,29 +93,29 @@ class Retention:
 
     @property
     def is_mapping(self) -> bool:
-        """Whether the pages are still being mapped, so that the domain that has them must not be destroyed yet."""
+        """Whether the pages to retain are still being mapped, so that their domain must not be destroyed yet."""
         return not (self._mapped.is_set() or self._has_expired())
 
     @property
     def is_available(self) -> bool:
-        """Whether take() may provide pages."""
+        """Whether take() may still provide the retained pages, as they were neither taken nor freed by cancel()."""
         return not self._cancelled.is_set()
 
     def is_interrupted(self) -> bool:
         return self._cancelled.is_set() or self._stopping.is_set()
 
     def cancel(self) -> None:
-        """Make the retention's thread free the pages. Never blocks."""
+        """Make the retention's thread free the guest's retained pages. Never blocks."""
         self._cancelled.set()
 
     def wait(self, timeout: float) -> None:
-        """Wait until the memory is freed, for at most `timeout` s."""
+        """Wait until the retention's thread has freed the retained pages and ended, for at most `timeout` s."""
         self._thread.wait(timeout)
 
     @contextmanager
     def take(self) -> Iterator[Pages | None]:
-        """Return a context that waits until the pages are mapped, and provides them, or None if they are freed. At its
-        end, the pages that the caller has not moved into a replica are freed.
+        """Return a context that waits until the retained pages are mapped, and provides them, or None if they are
+        freed. At its end, the pages that the caller has not moved into a replica are freed.
         """
         self._mapped.wait()
         with self._lock:
@@ -131,7 +131,9 @@ class Retention:
                     self.size = 0
 
     def leave(self) -> None:
-        """Wait until the pages are mapped, and mark them to be left for the next process. Call cancel() afterwards."""
+        """Mark the retained pages to be left for the next secondary process instead of being freed. First waits until
+        they are mapped, for at most CLOSE_WAIT s. Call cancel() afterwards, to end the thread.
+        """
         self._mapped.wait(CLOSE_WAIT)
         with self._lock:
             if self._pages is not None:
@@ -179,7 +181,7 @@ class Retentions:
         self._domains: dict[str, str] = {}  # the last argument of retain_domain(), by UUID
 
     def add(self, uuid: str, acquire: Acquire) -> None:
-        """Retain pages in place of the guest's earlier ones. Never blocks."""
+        """Keep the pages that `acquire` maps as the guest's retained memory, and free earlier ones. Never blocks."""
         deadline_ns = self._clock() + RETENTION_NS
         new = Retention(uuid, acquire, self._records, lambda: self._clock() >= deadline_ns, self._stopping)
         if old := self._by_guest.pop(uuid, None):
@@ -205,7 +207,7 @@ class Retentions:
         return self._by_guest.get(uuid)
 
     def has(self, uuid: str) -> bool:
-        """Return whether the guest may have pages that a session could take."""
+        """Return whether this host may have retained pages of the guest, which a new full sync could reuse."""
         return (retention := self.get(uuid)) is not None and retention.is_available
 
     def sizes(self) -> dict[str, int]:
@@ -213,7 +215,7 @@ class Retentions:
         return {uuid: size for uuid, each in self._by_guest.copy().items() if (size := each.size)}
 
     def free(self, guests: Iterable[str], timeout: float = CLOSE_WAIT) -> None:
-        """Free the pages of these guests, and wait for at most `timeout` s for each."""
+        """Free the retained pages of these guests (UUIDs), and wait for at most `timeout` s for each."""
         found = [*filter(None, map(self.get, guests))]
         for each in found:
             each.cancel()
@@ -225,7 +227,7 @@ class Retentions:
         return self._stopping.is_set()
 
     def stop(self) -> None:
-        """End each mapping and each move into a replica, because the process is about to exit. Never blocks."""
+        """Abort all work that maps retained pages or moves them into a replica, before the exit. Never blocks."""
         self._stopping.set()
 
     def close(self, may_leave: Callable[[], bool] = lambda: False) -> None:

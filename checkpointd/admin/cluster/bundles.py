@@ -64,8 +64,8 @@ class Machine:
 
 
 def _urls(out: Path, members: Sequence[Machine], own: Machine | None = None) -> bytes:
-    """Return the content of a bundle's file `urls`: the client URLs of `members`, or if none, those stored in `out`.
-    The bundle's `own` machine is first, because a host's default address is that of its route to the first URL.
+    """Return the content of a bundle's file `urls`: the client URLs of `members`, or without any, the URLs stored in
+    `out`. The machine `own` comes first, because `cluster join` derives a host's address from the first URL.
     """
     urls = ",".join(each.url(CLIENT_PORT) for each in sorted(members, key=lambda each: each != own))
     return f"{urls}\n".encode() if members else (out / AUTHORITY / URLS_FILE).read_bytes()

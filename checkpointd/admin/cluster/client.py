@@ -134,8 +134,8 @@ class ClusterClient(Closing):
     """
 
     def __init__(self, membership: Membership, *, patience: float = 0.0, saves_copy: bool = True) -> None:
-        """Load this host's key, and create the clients. Raises KeyFileError, or ClusterError if the etcd client is not
-        installed or this host is a clone.
+        """Load this host's key, and create the clients for etcd and the agents. Raises KeyFileError, or ClusterError if
+        the etcd client is not installed or this host is a clone.
         """
         if problem := membership.clone_problem():
             raise ClusterError(str(problem))
@@ -205,7 +205,9 @@ class ClusterClient(Closing):
         }
 
     def _merge_copies(self, state: ClusterState, up: Iterable[HostId]) -> ClusterState:
-        """Return `state` plus any further hosts and later records in the copies of etcd on the hosts `up`."""
+        """Fetch the stored copies of etcd from the hosts `up`. Return `state` plus the hosts and guests that only those
+        copies have, and with each guest's entry from the copy with the highest term.
+        """
         hosts = [state.hosts[host] for host in up]
         for copy in self.rpc.call_all(hosts, requests.CachedState(), self._timeout).values():
             if isinstance(copy, ClusterState):

@@ -78,8 +78,9 @@ class Operations(Procedure):
         wait: bool = True,
         restart: Restart | None = None,
     ) -> None:
-        """Add a running guest to the cluster, or change one that is in it. `options` returns the guest's new options
-        for its old ones, or raises UsageError. `restart`: first make the changes that a new guest needs.
+        """Add a running guest to the cluster, or change the options or standby of one that is in it. `options` maps the
+        guest's old options to its new ones, or raises UsageError. With `wait`, return only once it is protected. With
+        `restart`, first make the configuration changes that a new guest needs, which may restart it.
         """
         survey = self._await_standbys(standby)
         wanted = survey.host(standby) if standby else None
@@ -449,7 +450,9 @@ class Operations(Procedure):
         return target
 
     def _warn_of_added_disks(self, spec: GuestSpec, owner: Host) -> None:
-        """Warn that a move from `owner` may cancel a pending `configure`, if that has added or resized disks there."""
+        """Before a stopped guest moves, warn if a pending `configure` has added or resized disks on `owner`. Those
+        disks stay there, so a boot on another host cancels that change.
+        """
         if spec.change_host == owner.id:
             self._output.warn(
                 f"The disks that `configure` has changed for {spec.name} stay on {owner.name}. A boot on another host "

@@ -388,7 +388,7 @@ def _publish(client: EtcdClient, snapshot: store.Snapshot, identity: Identity, h
 
 
 def _install(membership: Membership, files: Mapping[str, bytes]) -> bool:
-    """Store the membership and the certificates. Return False if they were stored already."""
+    """Store `membership` and the certificate `files` in the state directory. Return False if they are unchanged."""
     with suppress(OSError, StateError):
         stored = {name: (membership.directory / name).read_bytes() for name in files}
         if stored == files and Membership.load(membership.state_dir) == membership:

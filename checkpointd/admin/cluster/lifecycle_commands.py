@@ -57,9 +57,8 @@ class Lifecycle(Procedure):
         self._output.line("When they are back, run `checkpointd cluster start`.")
 
     def _begin_shutdown(self, guest: str) -> tuple[Survey, str]:
-        """Return the current state and the UUID of a guest that is to shut down. Raises ClusterError if its owner
-        cannot receive the request now, because the guest may be serving clients, and would shut down at an unknown
-        later time.
+        """Before `guest` is shut down, return a new survey and the guest's UUID. Raises ClusterError if the guest is to
+        run and its owner is down or cannot use etcd, because a request would then take effect at an unknown time.
         """
         while True:
             survey = self._begin()
@@ -162,7 +161,8 @@ class Lifecycle(Procedure):
         self, before: Survey, uuids: Sequence[str], withdraw: _Withdrawal, failures: Sequence[str] = ()
     ) -> None:
         """Wait until the guests have booted, and then until they are protected or cannot be. `before` is the survey
-        from before the request. `withdraw` undoes the request of a guest whose boot is blocked.
+        from before the start request. `withdraw` undoes that request for a guest whose boot is blocked. `failures` are
+        earlier errors, which are raised together with those of the boots.
         """
         self._await_each(uuids, "Not started", partial(self._has_booted, before=before, withdraw=withdraw), failures)
         for uuid in uuids:
@@ -266,8 +266,8 @@ class Lifecycle(Procedure):
             raise VolumeError("\n  ".join([heading, *findings]))
 
     def _prepare_standby(self, survey: Survey, spec: GuestSpec) -> Host:
-        """Have a standby accept the definition in `spec` and create the added volumes, and return that host. The
-        present or last standby is asked if it is available; otherwise the candidates are.
+        """Have a standby accept the definition in `spec` and create the added volumes, and return that host. Ask the
+        guest's present or last standby if it is available, and otherwise each host that could become its standby.
         """
         uuid = spec.info.uuid
         owner, last = survey.owner(uuid), survey.state.guests[uuid].record.standby or spec.next_standby
@@ -281,7 +281,7 @@ class Lifecycle(Procedure):
         self, uuids: Sequence[str], heading: str, is_done: Callable[[Survey, str], bool], failed: Sequence[str] = ()
     ) -> None:
         """Wait until `is_done` has returned True or raised ClusterError for each guest. Then raise ClusterError with
-        all those errors and the lines `failed`, if there are any.
+        `heading`, all those errors and the earlier ones in `failed`, if there are any.
         """
         pending, failures = list(uuids), list(failed)
         for survey in self._surveys(f"{heading} yet"):
@@ -338,7 +338,9 @@ def _takes_over(survey: Survey, uuid: str) -> Host | None:
 
 
 def _missing_hosts(survey: Survey) -> list[str]:
-    """Return the names of the hosts that `cluster start` waits for, or "etcd"."""
+    """Return the names of the hosts that `cluster start` waits for: its guests' owners and standbys that are not ready.
+    While etcd has no quorum, return ["etcd"].
+    """
     if not survey.summary.etcd.quorum:
         return ["etcd"]
     missing = set()

@@ -180,8 +180,9 @@ class Maintenance(Operations):
     # ------------------------------------------------------------ undrain
 
     def undrain(self, name: str, *, returning: bool = False) -> list[str]:
-        """Let a host be a standby again, which cancels the rest of its drain. Return the UUIDs of the guests
-        that the drain has moved away. `returning`: the caller moves them back.
+        """Let a host be a standby again, which cancels the rest of its drain. Return the UUIDs of the guests that the
+        drain has moved away. With `returning`, also wait until the host is ready for replicas, so that the caller can
+        move those guests back. Otherwise print the command that does so.
         """
         survey = self._begin()
         host = survey.host(name)
@@ -241,8 +242,8 @@ class _ProgressWatch:
         self._advanced = time.monotonic()
 
     def has_stalled(self, survey: Survey, pending: Sequence[GuestSummary]) -> bool:
-        """Return whether, for STALL_LIMIT seconds, no guest has left and no copy that the `pending` ones need has
-        advanced.
+        """Return whether a drain has made no progress for STALL_LIMIT seconds: the number of `pending` guests has not
+        fallen, and no sync that they wait for has advanced.
         """
         # A queued sync waits for those of other guests.
         is_queued = any(each.detail and each.detail.code in ("sync-queued", "move-queued") for each in pending)
@@ -275,19 +276,21 @@ def _owned(survey: Survey, host: Host) -> set[str]:
 
 
 def _owns_single_copy(survey: Survey, host: Host) -> bool:
-    """Return whether a host owns any guest other than a stopped one whose standby has a second copy of the disks."""
+    """Return whether `host` owns a guest that is not stopped, or a stopped guest that has no standby."""
     records = (survey.state.guests[uuid].record for uuid in survey.guests_on(host.id))
     return any(each.owner == host.id and not (each.is_stopped and each.standby) for each in records)
 
 
 def _has_left(survey: Survey, guest: GuestSummary, host: Host) -> bool:
-    """Return whether a host has no role for a guest, and no domain that the new owner could relinquish it to."""
+    """Return whether `guest` has left `host`: the host is not its owner or standby, and has no domain of it."""
     has_role = host.name in (guest.host, guest.standby) or guest.uuid in survey.guests_on(host.id)
     return not has_role and survey.report(host.id, guest.uuid).domain is DomainState.ABSENT
 
 
 def _may_move(survey: Survey, guest: GuestSummary, host: Host) -> bool:
-    """Return whether a guest may still run on a host, and another host is up or has announced its reboot."""
+    """Return whether a shutdown's drain should keep waiting for a stuck guest: `host` owns it and may still run it, and
+    another host is up or has announced its reboot.
+    """
     runs = host.id not in survey.reports or survey.report(host.id, guest.uuid).domain is not DomainState.ABSENT
     others = (each for each in survey.state.hosts.values() if each.id != host.id)
     return guest.host == host.name and runs and any(it.id in survey.reports or it.is_shutting_down for it in others)
@@ -298,7 +301,9 @@ def _has_quorum(survey: Survey) -> bool:
 
 
 def _can_leave(survey: Survey, host: Host) -> bool:
-    """Return whether a running guest depends on a host, and another host stays up."""
+    """Return whether a drain of `host` is both needed and possible: a running guest still has a role or a domain there,
+    and another host is up and not about to shut down.
+    """
     others = (each for each in survey.hosts_up if each.id != host.id and not each.is_shutting_down)
     stays_up = any(not survey.reports[each.id].poweroff_announced for each in others)
     running = (each for each in survey.summary.guests if each.state is not GuestState.STOPPED)
@@ -322,7 +327,9 @@ def _is_idle(report: HostReport, ending: Container[HostId]) -> bool:
 
 
 def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool) -> str | None:
-    """Return the line that reports a guest for which the drain of `host` is complete; None if it is not complete."""
+    """Return the line that reports a guest for which the drain of `host` is complete; None if it is not complete.
+    `protected`: it is complete only once the guest is protected again or, if stopped, has two copies elsewhere.
+    """
     has_left = _has_left(survey, guest, host) and survey.state.guests[guest.uuid].spec.learner != host.id
     if guest.state is GuestState.STOPPED:
         if has_left and len(guest.copies) == 2:

@@ -58,7 +58,9 @@ class RepeatedFailures:
         self._seen: dict[Failure, float] = {}  # when each was first reported
 
     def observe(self, failure: Failure | None, now: float) -> bool:
-        """Record the guest's last failure in a survey. Return whether so many have occurred that waiting is futile."""
+        """Record the agents' latest failure to protect the guest, if any. Return whether the command should stop
+        waiting, because such failures have kept recurring until recently.
+        """
         if failure is None:
             return False
         latest = self._seen.setdefault(failure, now)
@@ -112,8 +114,8 @@ class Procedure:
     # ------------------------------------------------------------ protection
 
     def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, trial: bool = False) -> Host:
-        """Ask the candidates, or only `wanted`, to be a guest's standby and create its volumes. Return the first host
-        that accepts. In a `trial`, the hosts remove the volumes again. Raises RefusedError or ClusterError.
+        """Ask each eligible host, or only `wanted`, to be a guest's standby and create its volumes. Return the first
+        host that accepts. In a `trial`, the hosts remove the volumes again. Raises RefusedError or ClusterError.
         """
         sparse = self._client.rpc.call(owner, requests.SparseDisks(spec.info)) if spec.info.disks else {}
         source = self._client.rpc.call(owner, requests.ReadPairState(spec.info.uuid)).lineage if trial else None
@@ -179,9 +181,9 @@ class Procedure:
     def _update(
         self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None, record: TermRecord | None = None
     ) -> None:
-        """Replace a guest's spec in etcd with `new`. Raises ClusterError if it has changed since `survey`, apart from a
-        move's progress, or if the guest's record differs from a given `record`. That error mentions the volumes created
-        on `prepared`.
+        """Replace a guest's spec in etcd with `new`. Raises ClusterError if the spec has changed since `survey`, apart
+        from a move's progress, or if the guest's record differs from a given `record`. `prepared` is a host that has
+        already created volumes for the guest, which that error mentions.
         """
         old = survey.state.guests[uuid].spec
 
@@ -200,7 +202,7 @@ class Procedure:
 
     def _modify(self, survey: Survey, uuid: str, change: Callable[[Guest], GuestSpec]) -> GuestSpec:
         """Read the guest from etcd, and write the spec that `change` returns for it; retry if its spec or record
-        changes meanwhile. Return the new spec. The caller sets Output.changed.
+        changes meanwhile. Return the new spec. The caller reports the change to the operator (Output.changed).
         """
         store = self._client.store
         for _ in range(WRITE_ATTEMPTS):
@@ -308,13 +310,13 @@ class Procedure:
 
 
 def is_waiting(problem: Problem) -> bool:
-    """Return whether a guest's problem ends without an operator."""
+    """Return whether a guest's `problem` is only a wait, such as a queued sync, that ends without an operator."""
     return problem.code in _QUEUED
 
 
 def _with_progress_of(source: GuestSpec, spec: GuestSpec) -> GuestSpec:
-    """Return `spec` with the values that `source` has in the fields in which the owner records the progress of a move.
-    A change of those fields conflicts with no command's request.
+    """Return `spec` with the progress of a move (learner, turn and hosts left) copied from `source`. The owner updates
+    those fields on its own, so a command must not treat their change as a conflict.
     """
     return replace(spec, learner=source.learner, move_term=source.move_term, left_hosts=source.left_hosts)
 

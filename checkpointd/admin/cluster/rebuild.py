@@ -184,7 +184,7 @@ class _Decision:
         return set()
 
     def _unforced(self) -> TermRecord | None:
-        """Return the guest's latest record that etcd is known to have had, ignoring unpublished overrides."""
+        """Return the guest's latest record that etcd is known to have had, ignoring overrides that never reached it."""
         known = [copy.record for copy in self._copies.values()]
         if self._in_etcd and not self._restored:
             known.append(self._in_etcd.record)

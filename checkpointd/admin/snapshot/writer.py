@@ -41,7 +41,7 @@ class PrecopyBudget:
     """
 
     def __init__(self, arena_pages: int, max_pages: int) -> None:
-        """`arena_pages` is what one pause can copy, and `max_pages` what all iterations together may copy."""
+        """Set the limits of an epoch's pre-copy: one pause copies `arena_pages`, and all iterations `max_pages`."""
         self.staged = 0  # pages, by all iterations
         self._max_pages = max_pages
         # Suspend the guest once this few pages are left. The pages that it dirties until then must also fit.
@@ -55,7 +55,9 @@ class PrecopyBudget:
         return self.staged >= self._max_pages
 
     def converged(self, staged: int, left: int) -> bool:
-        """Record an iteration that has copied `staged` pages and left `left`. Return True to suspend the guest now."""
+        """Record a pre-copy iteration that has copied `staged` pages and left `left` dirty. Return whether to suspend
+        the guest now: few pages are left, or their number has stopped falling and they fit the arena.
+        """
         self.staged += staged
         shrinking = self._left is None or left < self._left
         self._left = left
@@ -77,7 +79,7 @@ class SnapshotWriter:
         *,
         progress: Callable[[int, int], None] = lambda done, total: None,
     ) -> None:
-        """Allocate the arena. During pre-copy, `progress` is called with the pages copied and the pages of RAM."""
+        """Allocate an arena to stream `domain` to `write`. Pre-copy calls `progress(pages copied, total)`."""
         info = domain.info
         self._domain = domain
         self._stream = RemusStream(write)

@@ -252,7 +252,9 @@ class Agent(Closing):
         return None if known == published.digest else published.encoded
 
     def _wake(self, caller: str = "") -> None:
-        """Handle a wake-up. `caller`: the ID of the agent whose report has changed; "": a command has changed etcd."""
+        """Read etcd now, and poll the host `caller`, whose report has changed. An empty `caller` means that a command
+        has changed etcd; then poll all hosts, including this one.
+        """
         self._etcd.wake()
         if not caller:
             self._files.wake()
@@ -348,8 +350,8 @@ class Agent(Closing):
             self._stopping = True
 
     def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
-        """Return those of `actions` that may start now. An action that must not rest on old data (needs_new_read()) is
-        omitted until etcd has been read again, and the reconciler still returns it.
+        """Return those of the reconciler's `actions` that may start now. An action for which needs_new_read() is true
+        is deferred: it starts only if the reconciler repeats it after a new read of etcd, which this method triggers.
         """
         waiting: list[tuple[a.Action, int]] = []  # with the tick of each decision; an action need not be hashable
         ready = []
@@ -543,7 +545,7 @@ class Agent(Closing):
         """Have this host's daemons accept connections only from the hosts in `state`, which was just read from etcd.
 
         If the read has failed (None), the last known state is used. Then, and in a frozen cluster, hosts that any peer
-        reports as removed are excluded too. That is not stored, because a removed host may have sent the report.
+        reports as removed are excluded too, but not permanently, because that peer may itself have been removed.
         """
         known = state or self._cache.state
         reports = self._reports.values() if state is None or state.frozen else ()
@@ -770,7 +772,9 @@ class Agent(Closing):
         self._post(self._on_completed, action, problem)
 
     def _execute(self, action: a.Action) -> Problem | None:
-        """Execute an action, in its own thread. Raises CheckpointdError."""
+        """Execute one action of the reconciler, on that action's thread. Return the problem with which a host has
+        refused it, if any. Raises CheckpointdError.
+        """
         match action:
             case a.CompareAndSwap(uuid, old, new):
                 self._local.records.sync()  # the write of its intent or claim may have failed after the rename

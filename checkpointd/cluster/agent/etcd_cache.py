@@ -21,7 +21,9 @@ class EtcdCache:
         self._writes: list[tuple[int, CompareAndSwap | UpdateSpec]] = []  # results that the next read may predate
 
     def read(self, state: ClusterState, began: int) -> None:
-        """Replace `state` with the result of a read, and apply again the writes that have ended since it `began`."""
+        """Cache `state`, the result of a read of etcd that started at the time `began`. The agent's own writes that
+        have ended since then are applied on top of it, because the read may have missed them.
+        """
         self._writes = [(ended, write) for ended, write in self._writes if ended > began]
         self.state = state
         for _, write in self._writes:
@@ -32,11 +34,11 @@ class EtcdCache:
         self.state = replace(self.state, heartbeats=())
 
     def record_updated(self, cas: CompareAndSwap, found: TermRecord, ended: int) -> None:
-        """Update `state` with the record `found` in etcd after a compare-and-swap, whether that has won or lost."""
+        """Cache the term record `found` in etcd by a compare-and-swap, won or lost, that finished at time `ended`."""
         self._add(replace(cas, new=found), ended)
 
     def updated(self, update: UpdateSpec, found: GuestSpec, ended: int) -> None:
-        """Update `state` with the spec `found` in etcd after an UpdateSpec."""
+        """Cache the guest's spec `found` in etcd after the write `update`, which finished at the time `ended`."""
         self._add(replace(update, new=found), ended)
 
     def _add(self, write: CompareAndSwap | UpdateSpec, ended: int) -> None:

@@ -93,7 +93,7 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
 
 
 def describe_term(state: ClusterState, before: TermRecord | None, record: TermRecord) -> str:
-    """Return why a term has begun, as a sentence. `before`: the record that its owner had adopted until then."""
+    """Return a sentence on why the term of `record` has begun. `before` is the owner's previously adopted record."""
     owner = host_name(state, record.owner)
     former = host_name(state, before.owner) if before else "its former owner"
     match record.cause:
@@ -235,7 +235,7 @@ class EventLog:
             self._guest_event(state, uuid, "consistent", "split-brain", problem.message, "split-brain")
 
     def term_began(self, state: ClusterState, uuid: str, before: TermRecord | None, record: TermRecord) -> None:
-        """Record a term that this host has adopted as the owner, so that each term is in one host's history."""
+        """Add a history event for a new term of a guest that this host owns. Other hosts add none for that term."""
         self._awaiting.discard(uuid)
         terms = f"term {before.term}" if before else "unmanaged", f"term {record.term}"
         self._guest_event(state, uuid, *terms, describe_term(state, before, record), record.cause.value)

@@ -79,7 +79,7 @@ class BlockingHandlers:
         return {host: CpuPolicy.parse(self.cpus.get(host, "")) for host in self._state().hosts}
 
     def status(self) -> dict[str, list[Any]]:
-        """Return under "daemons" the status of each daemon that responds."""
+        """Query this host's daemons, and return {"daemons": [...]} with the status of each that responds."""
         factor = self._options.timeout_factor
         probes: Probes[registry.DaemonEntry, Any] = Probes(STATUS_TIMEOUT * factor, lambda: None)
         statuses = probes.run(

@@ -40,7 +40,7 @@ class Conflict(Enum):
 
 
 def is_foreign(value: bytes | None, boot: str) -> bool:
-    """Return whether a heartbeat exists, and has another boot ID."""
+    """Return whether `value`, this host's heartbeat in etcd, exists and has a boot ID other than `boot`."""
     return value is not None and value.removesuffix(CHALLENGE) != boot.encode()
 
 

@@ -49,8 +49,8 @@ class MemberProbe(Closing):
             endpoint.close()
 
     def run(self, membership: Membership, *, zones: bool = False) -> tuple[dict[str, MemberReport], tuple[str, ...]]:
-        """Probe all members. Return a report of each by its ID, or none if the probe has failed, and this host's IP
-        addresses. `zones` is whether the cluster has zones. Raises nothing.
+        """Probe etcd's members. Return a report of each by its ID (empty if the probe has failed), and this host's IP
+        addresses. Raises nothing. `zones`: query the members' connections to each other even if none runs on this host.
         """
         try:
             addresses = topology.own_addresses()

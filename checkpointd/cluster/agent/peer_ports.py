@@ -23,8 +23,8 @@ _STALLED: Final = 3  # consecutive retransmission timeouts, which take at least 
 
 
 def stalled_addresses(own_urls: Iterable[str]) -> set[str]:
-    """Return the addresses that are connected to one of these peer URLs of this host, and acknowledge no data. A
-    member sends a heartbeat on such a connection every 1.7 s.
+    """Return the remote IP addresses whose TCP connections to this host's etcd peer URLs `own_urls` keep timing out.
+    etcd sends a heartbeat on each such connection every 1.7 s, so a broken path soon causes retransmissions.
     """
     return {address for address, timeouts in _sockets(own_urls, _ESTABLISHED) if timeouts >= _STALLED}
 
@@ -50,7 +50,9 @@ def _sockets(urls: Iterable[str], wanted_state: str) -> Iterator[tuple[str, int]
 
 
 def is_reachable(peer_url: str, stalled: Collection[str], certificates: Path, timeout: float) -> bool:
-    """Return whether a member accepts a connection within `timeout` s, at an address that is not in `stalled`."""
+    """Return whether the etcd member at `peer_url` accepts a connection within `timeout` s. An address in `stalled`,
+    whose connections to this host keep timing out, counts as unreachable.
+    """
     url = urlsplit(peer_url)
     try:
         with socket.create_connection((url.hostname, url.port or 0), timeout) as connection:

@@ -88,9 +88,9 @@ def try_out(
     *,
     source: Lineage | None,
 ) -> list[CheckResult]:
-    """Test whether this host can be a guest's standby: create the volumes, run the readiness check, and remove them
-    again. Return the result of each rule. With `source`, the owner's lineage, also check that the owner's copy may
-    overwrite the one here. Raises nothing.
+    """Test whether this host can be a guest's standby: create its missing volumes, check that it could start here, and
+    remove them again. Return the result of each check. With `source`, the owner's lineage, also check that the owner's
+    copy may overwrite the one here. Raises nothing.
     """
     try:
         with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
@@ -124,7 +124,9 @@ def prepare(
 
 
 def pair_state(record: Ownership) -> PairState:
-    """Describe this host's record of a guest that `checkpointd protect` is about to add to the cluster."""
+    """Return what `protect` needs from a guest's ownership `record` before it adds the guest to the cluster: the term,
+    the lineage, whether it is in a cluster already, and why this host may not be its only owner.
+    """
     managed = record.arbiter is ArbiterKind.CLUSTER
     return PairState(term=record.term, managed=managed, obstacle=_obstacle(record), lineage=record.lineage)
 

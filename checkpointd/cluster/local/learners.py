@@ -30,7 +30,7 @@ class StoppedGuestSenders:
     """
 
     def __init__(self, records: OwnershipStore, run_dir: Path, environment: Mapping[str, str], clock: Clock) -> None:
-        """`environment` has the variables with which a primary would run on this host, for reading --sync-rate."""
+        """Start without senders. `environment` has the variables of a primary on this host, for reading --sync-rate."""
         self._records, self._run_dir, self._environment, self._clock = records, run_dir, environment, clock
         self._senders: dict[str, LearnerSender] = {}  # by UUID
         self._rate: int | None = None

@@ -39,7 +39,8 @@ class Probes(Generic[Key, Result]):
     def run(self, queries: Mapping[Key, Callable[[], Result | None]]) -> dict[Key, Result | None]:
         """Run these queries concurrently, and return their results. None: the query has failed or is late.
 
-        A late query is not waited for again. The first call after its end returns its result instead of repeating it.
+        A query is late if it exceeds the timeout. Later calls do not wait for it; the first one after its end returns
+        its result instead of repeating it.
         """
         probes = {}
         for key, query in queries.items():

@@ -403,7 +403,7 @@ class LocalHost:
 
     def _describe(self, wanted: Mapping[_DescriptionKey, DomainInfo]) -> dict[_DescriptionKey, DomainInfo]:
         """Return the full DomainInfo of each domain in `wanted` for which it is already known, and look up the others
-        in the background. On Xen each lookup starts a process, so a result is reused until its key in `wanted` changes.
+        in the background. Results are cached under the keys of `wanted`, because on Xen each lookup starts a process.
         """
 
         def find(info: DomainInfo) -> DomainInfo | None:
@@ -423,8 +423,8 @@ class LocalHost:
     # ------------------------------------------------------------ actual and desired settings
 
     def _start(self, service: Service, settings: Mapping[str, str], overrides: Mapping[str, str]) -> None:
-        """Start a daemon with the options `settings` and `overrides`. The settings are also stored, to detect later
-        that they are outdated. Raises DaemonError and OSError.
+        """Start a daemon with the host's options `settings` and the guest's own options `overrides`. `settings` is also
+        written to a file, to detect later that the daemon is outdated. Raises DaemonError and OSError.
         """
         file = self._options_file(service)
         # Not with put(): retries on a full file system would use up the space that is reserved for takeovers.
@@ -659,7 +659,7 @@ class LocalHost:
         replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch or 0)
 
     def _readiness(self, other_cpus: Sequence[CpuPolicy] = ()) -> ReadinessCheck:
-        """Create a readiness check with the secondary's options and its last observed replicas. Raises UsageError."""
+        """Create a check of whether this host can take a replica, given those that it has. Raises UsageError."""
         from checkpointd.secondary.guest.readiness import ReadinessCheck  # late, because an idle agent does not need it
 
         options = self._secondary_configuration()
@@ -695,8 +695,8 @@ class LocalHost:
     # ------------------------------------------------------------ engines
 
     def _engine_options(self) -> dict[str, str]:
-        """Return the options that the agent passes to every primary. They override the configuration file, because in a
-        cluster no primary would start with an unsafe option.
+        """Return the options that the agent passes to every primary. They override the host's configuration file with
+        safe values, because a primary in a cluster would refuse to start with an option such as --unsafe-disk.
         """
         return {**self._common, "on-peer-loss": "block", "unsafe-disk": "no", "unsafe-output": "no"}
 
@@ -968,7 +968,7 @@ class LocalHost:
     def _converting(
         self, request: requests.PlanConversion, cpus: Mapping[str, CpuPolicy]
     ) -> Iterator[tuple[DomainInfo, Conversion]]:
-        """Yield a local guest and the plan of its conversion, under a lock that excludes other conversions of it."""
+        """Yield a local guest and the changes that it needs to be protected, under a lock that excludes other plans."""
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
         if not (lock := self._conversions.setdefault(request.uuid, threading.Lock())).acquire(timeout=PLAN_WAIT):
@@ -988,8 +988,9 @@ class LocalHost:
             send_command(entry, requests.CheckReload(_per_guest(uuid, options)), self._factor)
 
     def sample_replica(self, uuid: str) -> Extents:
-        """Close a guest's replica here, and return the extents that its owner must read before purge_volumes(). Raises
-        OwnershipError while this host is the standby, VolumeError and StateError.
+        """Close a guest's replica here, and return the disk extents whose checksums purge_volumes() needs from the
+        owner to prove that no data is lost. Raises OwnershipError while this host is the standby, VolumeError and
+        StateError.
         """
         from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
 
@@ -1034,7 +1035,9 @@ def _as_remote(info: DomainInfo) -> DomainInfo:
 
 
 def _per_guest(uuid: str, given: Mapping[str, str]) -> Mapping[str, str]:
-    """Return options from etcd or another host as a primary's overrides. Raises UsageError unless all are PER_GUEST."""
+    """Return a guest's options `given` unchanged. They come from etcd or another host, so raise UsageError if one is
+    not in PER_GUEST, and thus may be set only by this host's own configuration.
+    """
     if refused := sorted(given.keys() - map(options.name_of, PER_GUEST)):
         raise UsageError(
             f"The guest's options were not applied, because only a host's own configuration may set {refused}. Find "
@@ -1052,8 +1055,9 @@ def _process_of(entry: DaemonEntry) -> HostIdentity:
 
 
 def _needs_volume_test(guest: GuestReport) -> bool:
-    """Return whether to test a guest's volumes here, to decide if another host should run it. The guest must have no
-    engine here, and be either a former owner's domain, or out of service on its owner while it has a standby.
+    """Return whether to test a guest's volumes here, to decide if another host should run it. That is so if it has no
+    engine here, and either this host is a former owner that still has its domain, or this host is its owner, it has a
+    standby, and it is unexpectedly down or its output is blocked.
     """
     if guest.stored is None or guest.engine:
         return False

@@ -58,7 +58,9 @@ class VolumeReports:
     """
 
     def __init__(self, records: OwnershipStore, timeout_factor: float, arrived: Callable[[], object]) -> None:
-        """`arrived` is called when a measurement ends after observe() has stopped waiting for it."""
+        """Prepare to measure the volumes in `records`. `arrived` is called when a measurement ends after observe() has
+        stopped waiting for it.
+        """
         self._records = records
         self._hung_after = HUNG_AFTER * timeout_factor
         self._probes: Probes[str, _Measurement] = Probes(WAIT * timeout_factor, arrived)
@@ -173,8 +175,8 @@ def _of_run(log: ChangeLog, uuid: str, volume: VolumeRecord) -> Changes | None:
 
 
 def _of_journal(host_dir: Path, record: Ownership, volume: VolumeRecord, *, in_session: bool) -> dict[str, int] | None:
-    """Return the dirty regions of a replica's volume by session, according to its journal. Return None during a resync,
-    when the volume's change log has that information instead.
+    """Return how many regions of a replica's volume differ from each session's sync point, according to its journal.
+    Return None during a resync, when the volume's change log has that information instead.
     """
     from checkpointd.secondary.disk.baselines import Baselines  # late, because an agent without replicas needs neither
     from checkpointd.secondary.disk.stored_state import StoredDiskState, scan_journal

@@ -96,8 +96,8 @@ def provided(
 
 
 def _occupied(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo) -> list[VolumeProbe]:
-    """Return the volumes at a guest's paths that have other data than its own, or were not created for it. Raises
-    VolumeError if one is another guest's, and StateError.
+    """Return this host's volumes at a guest's disk paths that a sync must not overwrite: they hold other data than the
+    guest's, or were not created for it. Raises VolumeError if one is another guest's, and StateError.
     """
     record, found = records.load(info.uuid), []
     for volume in start_gate.probe_paths(hypervisor.volume_paths(info)):

@@ -38,7 +38,7 @@ class Attempts:
             self.last_failure = None
 
     def failed(self, problem: Problem, now: int) -> None:
-        """Record a refusal or a failure of the primary, of a standby or of a candidate."""
+        """Store `problem` as the reason why the last attempt to protect the guest has failed, if one is in progress."""
         if self._is_attempting:
             self.last_failure, self._failed_term = Failure(now, problem), self._term
 

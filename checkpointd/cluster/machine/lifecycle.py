@@ -45,9 +45,9 @@ def stop(guest: Guest, *, has_domain: bool = False, with_cluster: bool = False) 
 
 
 def start(spec: GuestSpec) -> GuestSpec:
-    """Return the spec with a request that the guest runs. A requested shutdown may have begun, so it becomes a restart.
+    """Return the spec with a request to start the guest. A pending shutdown may have begun, so it becomes a restart.
 
-    The request is also needed if the guest is to run already: it may have powered off since its owner's last write.
+    The request is added even if the spec shows the guest as running, because it may have just powered off.
     """
     if spec.desired is Desired.UNMANAGED:
         return spec
@@ -62,21 +62,21 @@ def configure(spec: GuestSpec, change: Change, standby: HostId) -> GuestSpec:
 
 
 def move(spec: GuestSpec, target: HostId) -> GuestSpec:
-    """Return the spec with a request for a switchover to `target`. If a drain has moved the guest from another host
-    than `target`, `undrain --return-guests` no longer moves it back.
+    """Return the spec with a request for a switchover to `target`. This clears `drained_from` unless that is `target`,
+    so that `undrain --return-guests` does not undo the operator's move.
     """
     return replace(spec, move_to=target, drained_from=target if spec.drained_from == target else None)
 
 
 def returns_to(guest: Guest, host: HostId) -> bool:
-    """Return whether `undrain --return-guests` moves the guest to this host."""
+    """Return whether `undrain --return-guests` moves the guest to `host`, because a drain has moved it from there."""
     is_stopped = guest.record.is_stopped and guest.spec.desired is Desired.STOPPED
     return guest.spec.drained_from == host != guest.record.owner and (is_stopped or is_to_run(guest.spec))
 
 
 def withdraw_unprotect(guest: Guest, before: GuestSpec) -> GuestSpec:
-    """Return the spec that undoes an `unprotect`, which is `before`, the spec from before that command. If the owner
-    has already removed the standby in order to leave the cluster, it is too late, and the present spec is returned.
+    """Undo a pending `unprotect`: return `before`, the guest's spec from before that command. If the owner has already
+    removed the standby in order to leave the cluster, it is too late, and the present spec is returned.
     """
     is_final = guest.record.standby is None and guest.record.cause is Cause.STANDBY
     return guest.spec if is_final or guest.spec.desired is not Desired.UNMANAGED else replace(before, move_to=None)
@@ -95,8 +95,8 @@ def withdraw_start(guest: Guest, cause: Problem | None = None) -> GuestSpec:
 
 
 def withdraw_change(guest: Guest) -> GuestSpec:
-    """Return the spec without the new definition from configure(), unless the guest may have booted with it. The
-    request for a restart stays, because the guest's shutdown may have begun.
+    """Return the guest's spec without the new definition that `checkpointd configure` has requested, unless the guest
+    may have booted with it. The request for a restart stays, because the guest's shutdown may have begun.
     """
     return replace(guest.spec, change=None) if guest.spec.shutdown else guest.spec
 
@@ -115,7 +115,7 @@ def start_handled(spec: GuestSpec) -> GuestSpec:
 
 
 def ended(spec: GuestSpec, reason: EndReason | None) -> GuestSpec:
-    """Return the spec of a guest whose domain was shut down or destroyed."""
+    """Return the spec of a guest whose domain has ended for `reason`: stopped, unless a start or restart is pending."""
     boots = spec.shutdown is Shutdown.RESTART or spec.is_start_pending
     return replace(spec, desired=Desired.RUNNING if boots else Desired.STOPPED, ended=reason)
 
@@ -126,7 +126,7 @@ def shutdown_completed(spec: GuestSpec) -> GuestSpec:
 
 
 def cancelled(spec: GuestSpec, failure: Problem) -> GuestSpec:
-    """Return the spec after a shutdown or a change has failed, so that neither takes effect later."""
+    """Return `spec` with `failure` recorded and all pending requests cleared, so that none takes effect later."""
     return replace(without_requests(spec), failure=failure)
 
 

@@ -30,7 +30,9 @@ class MoveQueue:
         self._since: dict[tuple[str, int], int] = {}  # by UUID and `move_term`
 
     def observe(self, view: View, now: int, busy: AbstractSet[str]) -> None:
-        """Recompute `turns` from the specs in `view`, before a step. `busy`: the guests with an action in progress."""
+        """Recompute `turns`, the time at which each guest's request for the turn expires, from the specs in `view`.
+        Call this before each step of the reconciler. `busy`: the guests with an action in progress.
+        """
         before, self._since, self.turns = self._since, {}, {}
         if self.requesting not in busy:
             self.requesting = None

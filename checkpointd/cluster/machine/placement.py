@@ -114,7 +114,7 @@ class Placement:
         return [hosts[host] for host in ranked]
 
     def leaving_owner(self, uuid: str) -> Host | None:
-        """Return the host that has handed the guest over, if only its stale domain keeps it from being the standby."""
+        """Return the guest's former owner after a switchover, if it can be the standby once its old domain is gone."""
         former = self._view.cluster.hosts.get(self._handed_over_by(uuid) or "")
         return former if former and self._is_fit(former.id, uuid) and self._has_domain(former.id, uuid) else None
 

@@ -677,8 +677,8 @@ class _GuestStep:
         return self._compare_and_swap(self.view.host, None, Cause.BOOT)
 
     def _is_starting_replica(self) -> bool:
-        """Return whether the secondary may still be starting the guest from its replica, although it has already
-        cleared `never_ran` in the ownership record.
+        """Return whether this host's secondary may still be promoting the guest's replica. The ownership record does
+        not show that, because it marks the guest as having run here before the guest starts.
         """
         local, replica = self.local, self.local.replica
         if replica and replica.state is ReplicaState.PROMOTING and replica.term == self.record.term:
@@ -720,7 +720,9 @@ class _GuestStep:
         return None if self._is_restart_delayed() else self._boot()
 
     def _complete_stop(self) -> a.Action | None:
-        """Change the record so that no other host can resume a guest that has shut down. Then clear the request."""
+        """Return the next action for a guest that has shut down: remove the standby from its term record, so that no
+        other host can resume it. If it is to run again, then clear the shutdown request in its spec.
+        """
         if not lifecycle.is_to_run(self.spec):
             return self._remove_standby(Cause.STOP)
         if self.record.standby:
@@ -872,7 +874,7 @@ class _GuestStep:
         return None
 
     def _reload_engine(self) -> a.Action | None:
-        """Pass the spec's changed options to the engine. This comes last, so refused options delay nothing else."""
+        """Return a ReloadEngine if the guest's engine is replicating with other options than those in its spec."""
         engine = self.local.engine
         if engine is None or engine.state not in (EngineState.SYNCING, EngineState.PROTECTED) or not self.view.quorum:
             return None
@@ -933,8 +935,8 @@ class _GuestStep:
 
     def _has_better_copy(self, standby: HostId) -> bool:
         """Return whether the standby may have the only sound copy of a guest that is to run, because this host's
-        storage has failed. That expires only if the storage recovers, and a standby without a replica then does not
-        claim in time.
+        storage has failed. A standby with only the disks stops counting as such if the storage here works again, and
+        that standby has not claimed the guest within FAILOVER_LIMIT.
         """
         if not self.local.awaits_storage or self.spec.desired is not Desired.RUNNING:
             return False
@@ -948,8 +950,8 @@ class _GuestStep:
         return standby in self.view.cluster.hosts and report.up_to_date and not has_declined
 
     def _remove_standby(self, cause: Cause = Cause.STANDBY) -> a.Action | None:
-        """Begin a term without a standby, in which the output is unblocked, unless the standby has the better copy.
-        Every change of the standby passes through such a term.
+        """Return the next action towards a term without a standby, in which the output is unblocked. The standby is
+        kept if this host's storage has failed and the standby may have the only sound copy.
         """
         if self.record.standby and self._has_better_copy(self.record.standby):
             return self._blocked(problems.REPLICA_KEPT)

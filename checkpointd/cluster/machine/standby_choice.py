@@ -88,7 +88,9 @@ class ChoiceMemory:
     rebooting: set[HostId] = field(default_factory=set)  # the hosts that have announced a reboot
 
     def observe(self, view: a.View, uuid: str, record: TermRecord, now: int) -> None:
-        """Update the state from the reports of a step, whatever this host's role. `record` is the adopted record."""
+        """Update what the choice of a standby remembers from `view`, such as the hosts' volumes, the last peer and the
+        time lost to abandoned syncs. Call this in each step, whatever this host's role. `record` is the adopted record.
+        """
         if record.term != self.term:
             if self.abandoned:
                 self.abandoned_syncs = self.abandoned_syncs + 1 if self.wasted else 1
@@ -145,7 +147,9 @@ class ChoiceMemory:
 
 @dataclass(kw_only=True)
 class StandbyChoice:
-    """Chooses or replaces one guest's standby in one step of the reconciler. Used only while the record can change."""
+    """Chooses or replaces one guest's standby in one step of the reconciler. Used only while the guest's record in etcd
+    can be changed.
+    """
 
     view: a.View
     uuid: str
@@ -199,7 +203,7 @@ class StandbyChoice:
 
     def release(self) -> a.Action | None:
         """Return an UpdateSpec that clears the guest's learner and its turn to move if they are no longer needed, and
-        lists the drained hosts that it has left; None if the spec is current. Call this last in each step.
+        lists the drained hosts that the guest has left; None if the spec is current. Call this last in each step.
         """
         spec, is_syncing = self.spec, self.record.standby is not None and not self._is_protected
         if spec.learner and not self._needs_learner:
@@ -458,14 +462,16 @@ class StandbyChoice:
 
     def _may_stay(self, drained: Host, others: list[Host]) -> bool:
         """Return whether a drained host may be the standby for now, because a sync to it is much shorter than to any of
-        `others`. If the guest has already left that host, this is allowed only while the owner shuts down.
+        `others`. If the drain has already moved the guest off that host, this is allowed only while the owner shuts
+        down.
         """
         is_needed = all(self._is_much_sooner(drained, self._cost(host)) for host in others)
         return is_needed and (self._owner.is_shutting_down or not self._has_left(drained))
 
     def _has_left(self, drained: Host) -> bool:
-        """Return whether the guest has left a drained host: that is neither its owner nor its standby, and another host
-        has replaced it, or none can. The spec's `left_hosts` preserves this across a restart of the agent.
+        """Return whether the drain of the host `drained` is complete for this guest: that host is neither its owner nor
+        its standby, and either another host has replaced it or the cluster has only two. The spec's `left_hosts`
+        preserves this across a restart of the agent.
         """
         if drained.id in (self.record.owner, self.record.standby):
             return False
@@ -490,7 +496,9 @@ class StandbyChoice:
         return MUCH_SOONER * self._cost(host) <= other_bytes
 
     def _is_cheap(self, host: Host) -> bool:
-        """Return whether a sync to `host` is little more than the memory, so that no host could finish much sooner."""
+        """Return whether a sync to `host` would send little more than the guest's memory, so that no host could finish
+        much sooner.
+        """
         return self._cost(host) < MUCH_SOONER * memory_bytes(self.spec)
 
     def _has_failed_recently(self, host: Host) -> bool:
@@ -505,8 +513,9 @@ class StandbyChoice:
         return self.memory.prepared and any(host.id == self.memory.chosen for host in hosts)
 
     def _prepare(self, hosts: list[Host]) -> a.Action | None:
-        """Return a PrepareStandby for the first of `hosts`; None if none can be asked now. A busy host, unless it is
-        the preferred standby, is skipped for a later one whose sync time and zone are no worse.
+        """Return the action that asks the first of `hosts` to become the guest's standby; None if none can be asked
+        now. A host that is preparing too many other guests, unless it is the preferred standby, is skipped for a later
+        one whose sync time and zone are no worse.
         """
         # An action that awaits a new read of etcd is repeated, although its reservation has changed the order.
         if pending := next((host for host in hosts if host.id == self.memory.chosen), None):

@@ -55,7 +55,9 @@ class StoppedGuest:
         )
 
     def as_owner(self, *, may_boot: bool) -> Decision:
-        """Boot the guest on request. Until then, keep a second copy of its disks."""
+        """Return the owner's next step: towards a boot if the guest is to run and `may_boot`, and otherwise towards a
+        second copy of its disks.
+        """
         spec, host = self._spec, self._host
         if spec.shutdown:
             return a.UpdateSpec(self._uuid, spec, lifecycle.shutdown_completed(spec))
@@ -98,7 +100,7 @@ class StoppedGuest:
         return self._copy_to(successors, standby)
 
     def _is_obsolete(self, standby: Host, own: CopyReport) -> bool:
-        """Return whether the standby is known not to have the disks from which this host would boot."""
+        """Return whether the standby is known not to have the disks from which this host would boot (`own`)."""
         if own.state is not CopyState.INTACT:  # unless it is ahead, the standby may have the only sound copy
             return own.state is CopyState.AHEAD
         copy = self._copy_on(standby.id)
@@ -147,7 +149,9 @@ class StoppedGuest:
     # ------------------------------------------------------------ the standby
 
     def as_standby(self) -> Decision:
-        """Return the next step of the standby's takeover, if it is requested or the owner is drained or has failed."""
+        """Return the standby's next step towards owning the stopped guest, if that is requested, or the owner is
+        drained or has failed.
+        """
         record, host = self._record, self._host
         if self._spec.desired is Desired.UNMANAGED or host.is_shutting_down or not self._must_take_over():
             return None
@@ -176,7 +180,7 @@ class StoppedGuest:
         return is_lost and self._has_waited("owner lost", REBOOT_LIMIT) and bool(self._view.peers)
 
     def _is_lost(self, owner: Host) -> bool:
-        """Return whether the owner is known to be unable to boot the guest."""
+        """Return whether `owner` cannot boot the guest: it reports a fault, or has neither a report nor a heartbeat."""
         report = self._view.peers.get(owner.id)
         if report is None:
             return owner.id not in self._view.cluster.heartbeats

@@ -88,7 +88,9 @@ def require_space(data: Mapping[Path, int]) -> None:
 
 
 def rename(old: Path, new: Path, proof: LossProof) -> None:
-    """Rename a volume within its directory or volume group. Fails if `new` exists. Its identity does not change."""
+    """Rename a volume within its directory or volume group. Fails if `new` exists, or if `proof` does not permit the
+    loss of the volume. Its identity does not change.
+    """
     proof.require(old)
     source, target = logical_volume(old), logical_volume(new)
     if source and target:
@@ -103,7 +105,9 @@ def rename(old: Path, new: Path, proof: LossProof) -> None:
 
 
 def remove(path: Path, proof: LossProof) -> None:
-    """Remove a volume and its data, if it exists. Fails if that would also remove its snapshots."""
+    """Remove a volume and its data, if it exists. Fails if `proof` does not permit its loss, or if that would also
+    remove its snapshots.
+    """
     if not path.exists():
         return
     proof.require(path)

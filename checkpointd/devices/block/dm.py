@@ -173,7 +173,7 @@ def resume(name: str, table: Table | None = None) -> None:
 
 
 def clear(name: str) -> None:
-    """Drop a table that was loaded but not activated, which keeps its devices open. Raises OSError."""
+    """Drop a device's inactive table, which would otherwise keep the devices below it open. Raises OSError."""
     _call(_CLEAR, name)
 
 
@@ -316,7 +316,7 @@ def device_over(volume: Path, root: Path = geometry.ROOT) -> str | None:
 
 
 class DeviceEvents:
-    """A descriptor that becomes readable on an event of any device, such as a mirror error."""
+    """A descriptor that becomes readable on an event of any device-mapper device, such as a mirror error."""
 
     def __init__(self) -> None:
         """Open the device-mapper control device. Raises OSError."""

@@ -75,7 +75,7 @@ class PendingCalls:
 
     @contextmanager
     def timing(self, name: str) -> Iterator[None]:
-        """Time the `with` block as one call to the file `name`."""
+        """Register the `with` block as a pending call to the file `name`, so that a hang in it can be reported."""
         key = object()
         self._pending[key] = (self._clock(), name)
         try:
@@ -109,7 +109,7 @@ class Progress:
     """Measures how long another process's I/O has made no progress, from readings of a completion counter. Pure."""
 
     def __init__(self, name: str) -> None:
-        """`name`: the volume to report."""
+        """`name`: the volume whose I/O is measured, as the Stall from observe() is to name it."""
         self._name = name
         self._count: int | None = None  # at the last reading; None: no request was in flight
         self._since = 0.0  # s; the first reading with that count
@@ -131,7 +131,7 @@ class DeviceProgress:
     """
 
     def __init__(self, name: str) -> None:
-        """`name`: the volume to report."""
+        """`name`: the block device whose I/O is measured, as the Stall from observe() is to name it."""
         self._reads, self._writes = Progress(name), Progress(name)
 
     def observe(self, stat: str, inflight: str, now: float) -> Stall | None:

@@ -34,7 +34,7 @@ class EpochId(NamedTuple):
 
 
 class DiskState(StrEnum):
-    """The state of the secondary's volumes."""
+    """Whether the secondary's volumes are a consistent replica, as the journal's superblock records it."""
 
     UNKNOWN = "unknown"  # no superblock: they were never a replica, or they were modified or replaced
     INCONSISTENT = "inconsistent"  # a resync is in progress or was interrupted; see UndoState
@@ -88,7 +88,7 @@ class Superblock:
     before_images: bytes = b""  # like `samples`, of contents that recent writes have replaced
 
     def render(self) -> bytes:
-        """Return the block to write to a slot. Raises ValueError if there are too many disks."""
+        """Encode the superblock with its digest as one block of 4 KiB. Raises ValueError if it has too many disks."""
         body = state_file.dumps(self)
         text = b"\n".join((body, hashlib.sha256(body).hexdigest().encode(), b""))
         if len(text) > BLOCK:

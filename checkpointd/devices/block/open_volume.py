@@ -62,8 +62,9 @@ def at_path(path: Path) -> Iterator[OpenVolume]:
 
 @contextmanager
 def of_device(device: Path, path: Path) -> Iterator[OpenVolume]:
-    """Provide the volume that was attached from `path` as the block device `device`. That is the device itself, or the
-    raw file of a loop device. Raises OSError.
+    """Yield the OpenVolume behind the block device `device`, which was set up for the volume at `path`.
+
+    That is the device itself, or its raw file if it is a loop device over the volume. Raises OSError.
     """
     with at_path(device) as found:
         volume = found._replace(path=path)

@@ -40,10 +40,12 @@ class CommittedDisks(Protocol):
 
 
 class DiskOverlay:
-    """The overlay of all disks of one secondary VM. Thread-safe. Each connection has a thread."""
+    """Keeps a secondary VM's disk writes in memory, and serves its disks over NBD. Thread-safe."""
 
     def __init__(self, base: CommittedDisks, limit: int) -> None:
-        """`limit`: the bytes of writes, plus EXTENT_BYTES for each extent, at which further writes block."""
+        """Create an empty overlay over the disks `base`. Writes block once its size has reached `limit` bytes. That
+        size is the written data plus EXTENT_BYTES for each extent.
+        """
         self.base = base
         self._limit = limit
         self._changed = threading.Condition()  # guards all of the following; never held during I/O
@@ -146,7 +148,10 @@ class DiskOverlay:
             self._unlogged.add(disk, extent)
 
     def _wait(self) -> None:
-        """Block a request until the next unblock(), drop() or close(), unless blocking is off. Needs the lock."""
+        """Wait for the next unblock(), drop() or close(). The caller holds the lock.
+
+        Returns at once if the overlay is closed, or unblock() is in effect.
+        """
         if not (self._unblocked or self._closed):
             self._blocked += 1
             self._changed.wait()
@@ -161,7 +166,7 @@ class DiskOverlay:
 
     @property
     def has_unlogged(self) -> bool:
-        """Whether take_unlogged() would return any write. Never blocks."""
+        """Whether the secondary VM has writes that were not yet taken for the overlay log. Never blocks."""
         return self.has_writes if (unlogged := self._unlogged) is None else unlogged.count > 0
 
     def take_unlogged(self) -> WriteSet:
@@ -224,7 +229,7 @@ class DiskOverlay:
 
 @dataclass(frozen=True, slots=True)
 class _Export:
-    """One disk of an overlay, as a VolatileDisk."""
+    """Presents one disk of an overlay to the code that serves it over NBD. Implements VolatileDisk."""
 
     overlay: DiskOverlay
     disk: str

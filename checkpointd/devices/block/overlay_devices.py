@@ -41,7 +41,8 @@ class OverlayDevices:
     def attach(self, disk: str, server: socket.socket, size: int, sector: int) -> None:
         """Create the NBD and device-mapper devices of a disk with `size` bytes, in logical sectors of `sector` bytes.
 
-        `server` exports it with MARGIN bytes before and after. Raises OSError, and HypervisorError without a driver.
+        `server`: a socket to the NBD server, which exports the disk with MARGIN bytes of zeros before and after it.
+        Raises OSError, and HypervisorError without the kernel's NBD driver.
         """
         index = self._nbd.connect_disk(server, size + 2 * MARGIN, sector, self._prefix + disk)
         dm.create(dm.device_name(self._uuid, disk), dm.linear(size, self._nbd.number(index), MARGIN))
@@ -53,7 +54,7 @@ class OverlayDevices:
                 self.attach(disk, server, *overlay.geometry(disk))
 
     def disks(self) -> list[str]:
-        """Return the disks whose device-mapper device is on the overlay."""
+        """Return the names of the disks, such as xvda, whose device-mapper table currently maps to the overlay."""
         return [
             disk
             for disk, index in self._nbd.find(self._prefix).items()
@@ -61,7 +62,7 @@ class OverlayDevices:
         ]
 
     def suspend(self) -> None:
-        """Wait for the requests in flight, and queue later ones until resume() or a new table."""
+        """Suspend the overlay's disks: wait for requests in flight, and queue others until resume() or a new table."""
         for disk in self.disks():
             dm.suspend(dm.device_name(self._uuid, disk))
 

@@ -19,7 +19,7 @@ class LossProof:
     """
 
     def __init__(self, identities: Mapping[str, str]) -> None:
-        """`identities`: the volume.identity() of each volume, by path; "": it did not exist."""
+        """`identities`: the volume.identity() of each volume that the proof covers, by path; "": none existed there."""
         self._identities = dict(identities)
 
     def require(self, path: Path, source: Path | None = None) -> None:

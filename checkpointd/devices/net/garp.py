@@ -35,8 +35,8 @@ def request(mac: str, vlan: int | None = None) -> bytes:
 
 
 def announce(guests: Mapping[str, str]) -> dict[str, Problem]:
-    """Send one request for each interface of a guest, in each of its VLANs. `guests` maps interface names to the
-    guest's MAC addresses. Interfaces that do not exist or are not bridged are skipped.
+    """Announce a guest's location with a RARP request for each interface, in each of its VLANs. `guests` maps interface
+    names to the guest's MAC addresses. Interfaces that do not exist or are not bridged are skipped.
 
     Returns the interfaces that need another call, each with the reason: its bridge port does not forward yet, or the
     kernel returned an error. An error affects no other interface, and is not raised.
@@ -59,7 +59,10 @@ def announce(guests: Mapping[str, str]) -> dict[str, Problem]:
 
 
 def _announce(name: str, mac: str) -> bool:
-    """Announce one interface. Returns False if its bridge still drops what the guest sends. Raises OSError."""
+    """Send RARP requests from `mac`, so that the bridge and the switches learn that it is at the interface `name`.
+
+    Returns False if that bridge port does not forward yet, so that the call must be repeated. Raises OSError.
+    """
     index = tc.index_of(name)
     with Netlink() as netlink:
         bridge = netlink.master(index) if index else 0

@@ -88,7 +88,10 @@ class IsolatedPort:
             return self._has_carrier
 
     def discard(self) -> None:
-        """Drop the frames that the paused VM has sent, and recheck the vif's carrier later. Call at each rollback."""
+        """Drop the frames that the paused secondary VM has sent and receive() has not returned. Call at each rollback.
+
+        The next send() checks the vif's carrier again.
+        """
         while self.receive() is not None:
             pass
         with self._lock:

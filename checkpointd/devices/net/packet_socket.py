@@ -41,8 +41,8 @@ def open_capture(name: str) -> int:
 
 
 def open_injector(name: str, mark: int) -> socket.socket:
-    """Return a non-blocking socket that transmits frames with a HEADER on an interface, with this packet mark. It
-    receives nothing. Raises OSError.
+    """Return a non-blocking socket that transmits frames on the interface `name`, with the packet mark `mark`. Each
+    frame must begin with a virtio header. The socket receives nothing. Raises OSError.
     """
     injector = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     try:

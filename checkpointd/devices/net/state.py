@@ -17,7 +17,7 @@ from checkpointd.util.errors import HypervisorError
 
 @dataclass(frozen=True, slots=True)
 class PluggedInterface:
-    """One redirected interface."""
+    """A guest's interface whose frames are redirected to the output buffer, as listed in the state file."""
 
     index: int  # identifies the interface; its name may be reused
     owns_clsact: bool  # checkpointd created its `clsact` qdisc, and so removes it
@@ -42,7 +42,7 @@ def path_of(run_dir: Path, domid: int) -> Path:
 
 
 def store(path: Path, state: OutputState) -> None:
-    """Replace the file atomically. Raises HypervisorError."""
+    """Write an output buffer's `state` to the file `path`, replacing it atomically. Raises HypervisorError."""
     try:
         put_volatile(path, codec.dumps(state) + b"\n")
     except OSError as error:

@@ -249,7 +249,7 @@ def policer_bursts(index: int) -> list[int]:
 
 
 def _set_filter(netlink: Netlink, index: int, parent: int, program: int, name: str) -> None:
-    """Attach a program as the first filter, and close its descriptor."""
+    """Attach the eBPF `program` as the first tc filter at `parent` (INGRESS or EGRESS), and close its descriptor."""
     try:
         netlink.put_program(index, parent, FIRST, program, name)
     finally:

@@ -119,7 +119,7 @@ class LinkEvents:
     """A descriptor that becomes readable at each event of these `groups`: by default, of any link or tc filter."""
 
     def __init__(self, groups: int = RTMGRP_LINK | RTMGRP_TC) -> None:
-        """Raises OSError."""
+        """Open a netlink socket that receives the events of the rtnetlink multicast `groups`. Raises OSError."""
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
         try:
             self._socket.bind((0, groups))

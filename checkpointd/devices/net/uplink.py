@@ -98,8 +98,8 @@ def bridge_name(interfaces: Mapping[int, Interface], name: str) -> str:
 class UplinkCheck:
     """Checks whether one guest's links to its clients work, from one reading of the host's network interfaces.
 
-    An uplink that was removed leaves no trace in the kernel. So `expected` names the bridges, addresses and default
-    route that have led to clients before. assess() adds those that do so now to `found`.
+    An uplink that was removed leaves no trace in the kernel. So assess() collects in `found` the bridges, addresses and
+    default route that lead to clients, and the caller passes them to the next check as `expected`.
     """
 
     def __init__(
@@ -111,9 +111,10 @@ class UplinkCheck:
         expected: AbstractSet[str] = frozenset(),
         probed: bool = False,
     ) -> None:
-        """`route`: the index of the default route's interface; 0: there is none. `replication`: an IP address on each
-        replication link, the preferred one first. `expected`: the `found` of earlier checks. `probed`: the guest has a
-        --probe-address, so a failed link that its clients may not need is left to that probe.
+        """Prepare a check of the host's `interfaces`. `route`: the index of the default route's interface; 0: there is
+        none. `replication`: an IP address on each replication link, the preferred one first. `expected`: the paths to
+        clients that earlier checks have `found`. `probed`: the guest has a --probe-address, so a failed link that its
+        clients may not need is not reported.
         """
         self.found: set[str] = set()
         self._interfaces = interfaces

@@ -39,7 +39,7 @@ def host_fence(
 
 
 def no_fence(address: str) -> Problem:
-    """Return the problem of a host for which host_fence() returns None."""
+    """Return the problem that neither a fence device nor --fence-command is configured for the host at `address`."""
     return Problem(
         "no-fence",
         f"No fence is configured for {address}.",

@@ -36,7 +36,7 @@ _USAGE_HINT: Final = "Please use '-h' for usage"  # follows the actual error
 
 
 class FenceAgentError(Exception):
-    """An agent cannot be used, or an action has failed."""
+    """A fence agent cannot be used, or one of its actions, such as `off` or `status`, has failed."""
 
     def __init__(self, code: ProblemCode, message: str, hint: str) -> None:
         super().__init__(message)
@@ -45,7 +45,7 @@ class FenceAgentError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Deadline:
-    """The time limit that all runs of the agents for one fence or one check share."""
+    """The time limit that all runs of fence agents share during one fence, or during one test of the fence device."""
 
     timeout: float  # s
     at: float  # by time.monotonic()
@@ -72,7 +72,7 @@ class FenceAgent:
     """Runs one fence agent, such as fence_ipmilan, with one options file. All methods raise FenceAgentError."""
 
     def __init__(self, name: str, options_file: Path) -> None:
-        """Find the program and read the file. Runs nothing."""
+        """Find the fence agent's program `name`, and read `options_file`. Runs nothing. Raises FenceAgentError."""
         self._name = name
         self._file = options_file
         program = shutil.which(name) or shutil.which(name, path=AGENT_DIRECTORY)

@@ -26,7 +26,7 @@ from checkpointd.util.program import POLL_INTERVAL
 @codec.serializable
 @dataclass(frozen=True, slots=True)
 class DeviceResult:
-    """The result of a power-off or of a check."""
+    """The result of one use of a fence device: powering a host off, or testing the device."""
 
     boot_id: str  # of the target host
     # By time.monotonic_ns(). For a power-off that has succeeded, a time before the status was read. Otherwise the end.

@@ -37,7 +37,7 @@ class LaterTerm:
 
 @dataclass(frozen=True, slots=True)
 class FailedOver:
-    """The guest runs on the secondary's host, and stays paused here."""
+    """An arbiter's decision that the guest has failed over to the secondary's host, so its domain here stays paused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class SwitchedOver:
 
 @dataclass(frozen=True, slots=True)
 class HandedBack:
-    """The secondary will never start the guest from the handover, so it resumes here."""
+    """An arbiter's decision that the guest resumes here, because the secondary will never act on the handover."""
 
 
 class OwnerArbiter(Protocol):
@@ -61,13 +61,15 @@ class OwnerArbiter(Protocol):
         """
 
     def has_ended(self, record: Ownership) -> bool:
-        """Return whether `record` has ended this engine's authority to change the record and to use its secondary."""
+        """Return whether this engine is obsolete, so that it may neither change the ownership record nor use its
+        secondary. That is so if `record` names another arbiter, or in a cluster another term.
+        """
 
     def set_fence_delay(self, fence_delay_ns: int | None) -> None:
         """Set how long after its last message the secondary is fenced; None: never. A change restarts the wait."""
 
     def must_fence(self, report: OwnerReport, now: int) -> bool:
-        """Return whether to power off the secondary's host now. Call this at each tick."""
+        """Return whether to fence the lost secondary now, so that blocked output can leave. Call this at each tick."""
 
     def on_fence_done(self, term: int, *, fenced: bool) -> LaterTerm | None:
         """Return the term in which the guest continues after the secondary's host was fenced; None: the fence failed.
@@ -88,7 +90,7 @@ class OwnerArbiter(Protocol):
         """
 
     def check_detach(self, name: str) -> None:
-        """Raise OwnershipError unless the engine may exit without a message to its secondary. Thread-safe."""
+        """Raise OwnershipError unless guest `name`'s engine may exit without notifying its secondary. Thread-safe."""
 
     def handles_crash(self) -> bool:
         """Return whether the primary applies the on_crash action of a guest that has crashed."""

@@ -1,4 +1,6 @@
-"""The stale-replica rule: how far the guest on the primary's host (the old guest) has run beyond the replica. Pure."""
+"""The stale-replica rule: no automatic failover if the guest on the primary's host (the old guest) has run for longer
+than --engine-restart-timeout beyond the replica. Pure.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,9 @@ class OldGuest:
         return ahead_ns if ahead_ns > self._restart_ns else 0
 
     def restart_timed_out(self, now_ns: int) -> bool:
-        """Return whether the guest has stalled beyond --engine-restart-timeout. A running guest never times out."""
+        """Return whether the primary's guest has not been known to run for --engine-restart-timeout, so that the wait
+        for a new engine ends. Always False while the guest counts as running.
+        """
         return self.status is not OldGuestStatus.RUNNING and now_ns - self._ran_until_ns >= self._restart_ns
 
     def tick(self, now_ns: int, standby: Standby) -> None:
@@ -60,17 +64,21 @@ class OldGuest:
         self.status = OldGuestStatus.RUNNING if running else OldGuestStatus.STALLED
 
     def on_engine_detached(self, now_ns: int) -> None:
-        """Record that the guest exists and has no engine."""
+        """Record that the primary's guest has lost its engine but still exists. This starts --engine-restart-timeout,
+        and the replica counts as outdated.
+        """
         self.on_engine_lost(now_ns)
         self._ran_until_ns = now_ns
 
     def on_engine_lost(self, now_ns: int) -> None:
-        """Record the loss of the engine. The replica is outdated from now on."""
+        """Record that the primary's engine is lost. Its guest may run on, so the replica counts as outdated."""
         self._lost_ns = now_ns
         self._outdate(now_ns)
 
     def on_other_engine_attached(self, now_ns: int, standby: Standby) -> None:
-        """Record that a probe found another engine, under which the guest has run since the last contact."""
+        """Record that a probe has found a new engine on the primary's host. The guest then counts as having run beyond
+        the replica from the last contact until `now_ns`, which can make the replica too stale for a failover.
+        """
         self._ran_until_ns = now_ns
         self._outdate(standby.last_contact_ns)
 
@@ -94,7 +102,9 @@ class OldGuest:
         self._outdated_ns = self._lost_ns if lost else None
 
     def assume_running(self, neighbours_ns: int, standby: Standby) -> None:
-        """Assume that the guest runs, because another guest's engine on its host was reachable at `neighbours_ns`."""
+        """Assume that the primary's guest has kept running, because another guest's engine on its host was reachable at
+        `neighbours_ns`. It then does not time out as stalled, and an outdated replica falls further behind it.
+        """
         self.status = OldGuestStatus.RUNNING
         self._ran_until_ns = max(self._ran_until_ns, neighbours_ns)
         if self._outdated_ns is not None:  # the guest may have run since the last contact, not only since a probe

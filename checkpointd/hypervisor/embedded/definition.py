@@ -18,7 +18,7 @@ _GROWABLE = 1 << 20  # bytes; on a smaller disk, the size determines the hash ta
 
 def redefine(old: DomainInfo, edit: Edit, namespace: Path) -> Definition:
     """Return the guest's definition after `edit`, with a list of the differences. Changes nothing. `namespace`: the
-    directory of its namespace. Raises UsageError for an invalid edit, and HypervisorError for an unusable address.
+    directory with its disk file. Raises UsageError for an invalid edit, and HypervisorError for an unusable address.
     """
     if edit.xl_config is not None:
         raise UsageError(f"{old.name} is an embedded guest, and has no xl file. Use --memory, --disk or --listen.")

@@ -32,7 +32,9 @@ from checkpointd.util.proc import HostIdentity, identify
 
 
 def namespace_directory(namespace: str, run_dir: Path | None = None) -> Path:
-    """Return the directory of a namespace. The path is absolute, because socket paths go to other processes."""
+    """Return the directory with the files of a namespace, a group of embedded guests that simulates one host. The path
+    is absolute, because the socket paths below it are passed to other processes.
+    """
     return (run_dir or host_config.run_dir()).absolute() / "embedded" / namespace
 
 
@@ -50,7 +52,7 @@ def last_domain_file(namespace: Path, uuid: str) -> Path:
 
 
 def read_last_domains(namespace: Path) -> dict[str, LastDomain]:
-    """Return the last domain of each guest in a namespace, by UUID."""
+    """Return, by UUID, which process ran each guest's last domain and how it ended, from the files in `namespace`."""
     found = {}
     for path in namespace.glob("*.last"):
         with suppress(OSError, codec.CodecError):  # removed meanwhile
@@ -96,8 +98,8 @@ class DomainDir:
         raise DomainBusyError(f"No domid from {first} to {DOMID_MAX} is free in {namespace}. Stop a guest.")
 
     def claim_guest(self, uuid: str) -> bool:
-        """Lock the guest's UUID in this namespace until close(). Returns False if another host process has the lock.
-        Raises StateError and OSError.
+        """Lock the guest's UUID until close(), so that no other process runs the guest on the same simulated host.
+        Returns False if another process has the lock. Raises StateError and OSError.
         """
         if (lock := _try_lock(self.directory.parent / f"{uuid}.lock")) is not None:
             self._locks.append(lock)
@@ -153,7 +155,7 @@ def _try_lock(path: Path) -> int | None:
 
 
 def read_all(run_dir: Path | None = None) -> list[tuple[str, DomainInfo]]:
-    """Return the guests of all namespaces, each with its namespace's name."""
+    """Return each running embedded guest on this machine, with the name of its namespace (its simulated host)."""
     everywhere = namespace_directory("", run_dir)
     return [(path.name, info) for path in sorted(everywhere.glob("*")) for info in read_domains(path)]
 
@@ -165,7 +167,7 @@ def options_for(namespace: str, info: DomainInfo, *, by_name: bool = False) -> s
 
 
 def read_domains(namespace: Path) -> list[DomainInfo]:
-    """Return the guests of a namespace whose host is running, sorted by domid."""
+    """Return the guests in the directory `namespace` that have a running host process, sorted by domid."""
     found = []
     for path in namespace.glob("*/domain.json"):
         with suppress(OSError, codec.CodecError):  # removed meanwhile, or not a domain's file

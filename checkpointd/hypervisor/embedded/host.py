@@ -418,7 +418,7 @@ class GuestHost:
             )
 
     def _next_balloon(self) -> None:
-        """Pass the next queued balloon request to the guest, unless an earlier one is still in progress."""
+        """Pass the next queued request to balloon pages in or out to the guest, unless one is still in progress."""
         if self._balloon_client is None and self._balloon_queue:
             connection, inwards, pfns = self._balloon_queue[0]
             if lib.host_balloon(self._pointer, inwards, pfns, len(pfns)) == 0:

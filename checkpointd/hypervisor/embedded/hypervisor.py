@@ -327,8 +327,8 @@ class EmbeddedHypervisor:
         return found
 
     def _without_domain(self, uuid: str, last: LastDomain) -> LocalGuest:
-        """Return the state of a guest that has no published domain. While its last host process is alive, that process
-        is building a domain, rebooting, or closing the disk.
+        """Return the state of a guest that has no domain: why its `last` domain has ended, or UNKNOWN while that
+        domain's host process is alive. Such a process is building a domain, rebooting, or closing the disk.
         """
         if is_alive(last.host):
             return LocalGuest(DomainState.UNKNOWN)
@@ -462,9 +462,9 @@ class EmbeddedHypervisor:
         return ""
 
     def check_can_restore(self, config: str) -> Problem | None:
-        """Return why this host could not start the guest that `config` describes, or None. The test binds its address
-        and starts a scratch guest. Callers that arrive during such a start share the result of the next one, so that a
-        secondary with many guests does not start a process for each.
+        """Return why this host could not start the guest that `config` describes, or None. The test binds the guest's
+        address, and starts a scratch guest in a new process. All callers that wait for a test in progress share the
+        next scratch guest, so that a secondary with many guests does not start a process for each.
         """
         with suppress(codec.CodecError):  # there is no guest, or one of another hypervisor, which is reported as such
             if problem := incoming.check_can_bind(codec.loads(DomainInfo, config.encode()), self.namespace):

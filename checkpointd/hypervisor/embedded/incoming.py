@@ -81,8 +81,8 @@ def _may_share_network(info: DomainInfo) -> bool:
 
 
 def check_can_start(namespace: Path) -> Problem | None:
-    """Check that a guest could be started in this namespace. Runs a process that starts a scratch guest below the
-    namespace's directory, with the calls of a promotion, and exits.
+    """Return why this host could not start an embedded guest, or None. The test runs a process that starts a scratch
+    guest below the directory `namespace`, as a promotion does, and exits.
     """
     try:
         done = subprocess.run(
@@ -112,8 +112,8 @@ def check_can_start(namespace: Path) -> Problem | None:
 
 @contextmanager
 def finishing(failover_log: FailoverLog, uuid: str) -> Iterator[None]:
-    """Wrap the request that starts a promoted guest: store the phase FINISHED in the failover log first. If the host
-    process refuses the request, and the guest has not run here before, revert that phase.
+    """Store in the failover log that the guest may have run (FINISHED), before the `with` block starts it. Undo that if
+    the host process refuses the start, and the guest has not run here before.
     """
     never_ran = failover_log.records.load(uuid).never_ran
     failover_log.finish(uuid)

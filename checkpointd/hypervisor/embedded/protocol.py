@@ -28,7 +28,7 @@ TIMEOUT = 5.0
 
 
 class NotStartedError(HypervisorError):
-    """A waiting host process has refused to start its guest, which therefore has not run."""
+    """The process that was to run an embedded guest at its promotion has failed before the guest could run."""
 
 
 # The exceptions that call() raises for the "kind" of a reply. The default is HypervisorError.

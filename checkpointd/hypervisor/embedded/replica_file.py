@@ -58,7 +58,7 @@ def store(path: Path, fd: int, nr_pfns: int) -> None:
 
 
 def allocated(fd: int) -> int:
-    """Return the bytes that a sparse file takes."""
+    """Return the bytes of storage that are allocated to the sparse file `fd`."""
     return os.fstat(fd).st_blocks * STAT_BLOCK
 
 
@@ -82,7 +82,7 @@ class OrphanedFile:
     """The replica file that an earlier secondary process has left. Implements RetainedMemory."""
 
     def __init__(self, path: Path) -> None:
-        """Open and lock the file. Raises OSError, with EBUSY if a promoted guest is running in it."""
+        """Open and lock an earlier secondary's replica file. Raises OSError, with EBUSY if a guest runs in it."""
         self._path, self._is_left = path, False
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         if not try_lock(self._fd):

@@ -15,8 +15,8 @@ from checkpointd.util.proc import ProcessWatch
 
 
 class RetainedFile:
-    """A reference to the memory file of an embedded guest. Implements RetainedMemory. A replica reuses the file as it
-    is. A page that ballooning has moved to another offset then differs, and the next sync sends it again.
+    """Keeps an embedded guest's memory file open, so that a replica can reuse it. Implements RetainedMemory. A page
+    that was ballooned out and in may be at the wrong offset for the replica, so the full sync sends it again.
     """
 
     def __init__(self, info: DomainInfo) -> None:
@@ -26,8 +26,9 @@ class RetainedFile:
         self.size = allocated(self._fd)
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[list[range]]:
-        """Make this file the file of `memory`, without copying, and yield its allocated extents in one step. Yields
-        nothing if the guest's size has changed. Raises HypervisorError if the old host process may still be running.
+        """Make `memory` use the retained file, without copying, and yield the file's allocated extents in one step.
+        Yields nothing if the guest's size has changed. Raises HypervisorError if the old host process may still be
+        running.
         """
         assert isinstance(memory, LocalMemory), "it is of the same backend"
         with closing(ProcessWatch(self._info.host)) as host:

@@ -65,8 +65,9 @@ class SecondaryGuest:
         return bytes(ffi.buffer(self._machine.written, self._bitmap_bytes))
 
     def rolled_back(self, tail: bytes, devices: bytes, populated: bytes) -> None:
-        """Load an epoch's context, device state and populated bitmap, after its pages were copied to the memory file,
-        and clear the input log. Raises HypervisorError if they do not match those pages.
+        """Finish a rollback whose pages are already in the memory file: load the epoch's CPU state (`tail`), device
+        state and populated bitmap, and clear the input log. Raises HypervisorError if the state does not match the
+        pages.
         """
         context = GuestContext.parse(tail)
         incoming.check_memory(self._info, context, self._memory_fd, populated)
@@ -106,8 +107,9 @@ class SecondaryGuest:
         return None
 
     def serve(self, datagram: bytes) -> list[bytes]:
-        """Run the guest without a primary VM, as a drill does: execute a request, and return its replies. The disk
-        writes before and after it are completed. Raises HypervisorError, also if the guest has ended.
+        """Pass a client's request to a drill's copy, which has no primary VM, and return the replies. Also completes
+        the guest's pending disk writes, before and after the request. Raises HypervisorError, also if the guest has
+        ended.
         """
         self._complete_writes()  # their replies are for the clients of the checkpoint
         replies = [self._step(lib.STEP_DATAGRAM, _with_random(datagram)), *self._complete_writes()]
@@ -157,7 +159,7 @@ class SecondaryGuest:
         )
 
     def close(self) -> None:
-        """Release everything except the memory file."""
+        """Free the VM, and close its input log and its disk connection. The memory file stays open."""
         lib.machine_free(self._machine)
         os.close(self._input_log)
         if self._disk is not None:

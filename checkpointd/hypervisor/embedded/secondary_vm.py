@@ -106,7 +106,9 @@ class EmbeddedSecondaryVm:
         self._channel.settimeout(incoming.START_TIMEOUT)
 
     def _socket_pair(self, theirs: ExitStack) -> tuple[socket.socket, int]:
-        """Create a socket pair. Returns this process's end, and the descriptor of the VM's, which `theirs` closes."""
+        """Create a socket pair for the VM's process. Returns the local socket, and the descriptor to pass to that
+        process, which is closed with `theirs`.
+        """
         pair = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in pair:
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, QUEUE_BYTES)
@@ -251,9 +253,9 @@ class EmbeddedSecondaryVm:
         self.closed = True
 
     def _send(self, request: Message, parts: Sequence[bytes] = ()) -> None:
-        """Send a request with binary attachments (`parts`) to the VM's process, unless the same operation is still
-        unanswered. Any other outstanding reply is awaited first. Raises HypervisorError, but never kills the process,
-        which may be the only copy of the guest.
+        """Send a request with binary attachments (`parts`) to the VM's process, after waiting for the reply to any
+        earlier one. Does nothing if the unanswered request has the same operation. Raises HypervisorError, but never
+        kills the process, which may be the only copy of the guest.
         """
         if self._unanswered == request["op"]:
             return

@@ -111,9 +111,7 @@ def open_volume(info: DomainInfo) -> int:
 
 
 def open_memory(info: DomainInfo) -> int:
-    """Return a read-only descriptor of the file with the guest's frames. The caller closes it. Raises
-    HypervisorError.
-    """
+    """Return a read-only descriptor of the guest's memory file. The caller closes it. Raises HypervisorError."""
     (fd,) = _call(info, {"op": "open-memory"}, protocol.TIMEOUT)[1]
     return fd
 
@@ -180,7 +178,7 @@ def destroy(info: DomainInfo, timeout: float = EXIT_TIMEOUT) -> None:
 
 
 def balloon_out(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol.TIMEOUT) -> int:
-    """Balloon these pages out, and return how many were released. Pages with program state are kept."""
+    """Make the guest free `pfns`, except those with its program's state, and return how many it has freed."""
     return _balloon(info, pfns, inwards=False, timeout=timeout)
 
 

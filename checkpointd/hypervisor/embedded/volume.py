@@ -31,12 +31,12 @@ BLOCK: int = lib.DISK_BLOCK  # bytes; a guest reads and writes whole blocks
 
 
 def path_of(namespace: Path, uuid: str) -> Path:
-    """Return the file that is a guest's disk in this namespace."""
+    """Return the path of a guest's disk file in the directory `namespace`."""
     return namespace / f"{uuid}.disk"
 
 
 def size_of(namespace: Path, uuid: str) -> int:
-    """Return the bytes of a guest's disk in this namespace; 0: it does not exist."""
+    """Return the size in bytes of a guest's disk file in the directory `namespace`; 0 if the file does not exist."""
     path = path_of(namespace, uuid)
     return geometry.measure(path).size if path.exists() else 0
 
@@ -113,8 +113,9 @@ class EmbeddedVolume:
     """A guest's disk, which this process serves until close() or until the process dies."""
 
     def __init__(self, namespace: Path, uuid: str, size: int, state_dir: Path) -> None:
-        """Open the disk. Raises HypervisorError if there is none of at least this size, and DomainBusyError if another
-        process serves it. Raises VolumeError if it is not the volume in the ownership record.
+        """Open and lock the guest's disk file, create its write log, and start its change log. Raises HypervisorError
+        if the file is missing or has less than `size` bytes, DomainBusyError if another process serves it, and
+        VolumeError if it is not the volume in the ownership record.
         """
         path = path_of(namespace, uuid)
         self._running = path.with_suffix(".running")
@@ -178,6 +179,6 @@ class EmbeddedVolume:
             )
 
     def close(self) -> None:
-        """Close the descriptors that were not handed over. Idempotent."""
+        """Close the disk, the write log and the era map, unless hand_over() has passed them on. Idempotent."""
         for fd in self.hand_over():
             os.close(fd)

@@ -359,8 +359,8 @@ class XenDomain:
         check(lib.xen_pause(self._libs, self._info.domid), f"Cannot pause domain {self._info.domid}")
 
     def isolate(self) -> None:
-        """Pause a guest that is handed over, unless it is already paused. The vifs stay attached: they transmit
-        nothing, so bridges learn the guest's new port from its gratuitous ARP.
+        """Pause the guest for a switchover, unless it is already paused. Its vifs need not be disconnected: they send
+        nothing, so bridges learn the guest's new location from the new host's gratuitous ARP.
         """
         self._attached()
         info, domid = ffi.new("struct xen_dominfo *"), self._info.domid
@@ -571,8 +571,8 @@ class XenDomain:
         return []
 
     def _detach_disks(self) -> None:
-        """Detach from the guest's replicated disks. The NBD server keeps running, so that the next engine resyncs only
-        the changes, unless the guest has terminated and is not rebooting or migrating.
+        """Detach from the guest's replicated disks. If the guest has terminated, other than for a reboot or migration,
+        also stop the NBD server. Otherwise it keeps running, so that the next engine resyncs only the changes.
         """
         disks, self._disks = self._disks, None
         if disks is None:
@@ -590,8 +590,9 @@ class XenDomain:
             )
 
     def _end_p2m(self, domain: Any) -> int:
-        """Stop monitoring the p2m, and return 0 or a negative errno. After a failure, destroy the monitoring ioreq
-        server directly: a vCPU may be blocked on it, and the supervisor would take longer to remove it.
+        """Stop monitoring the guest's p2m for changes, and return 0 or a negative errno. After a failure, destroy the
+        monitoring ioreq server directly: a vCPU may be blocked on it, and the supervisor would take longer to remove
+        it.
         """
         rc = int(lib.xen_p2m_destroy(domain))
         server = self._state.ioreq_server

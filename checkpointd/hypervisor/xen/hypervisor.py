@@ -549,10 +549,11 @@ class XenHypervisor:
         return replace(info, config=config, disks={disk: volume.size for disk, volume in volumes.items()})
 
     def _clean_up(self, domid: int) -> float:
-        """Clean up after an earlier engine, which must be dead because this process holds the domain's lock.
+        """Undo the changes that a dead engine has left on the domain, if any. The caller holds the domain's lock.
 
-        Returns the seconds during which the guest may still act on that engine's suspend request. Waits for the suspend
-        for at most LATE_SUSPEND seconds, and not at all if the dead engine's supervisor is still running.
+        Returns the seconds during which the guest may still act on that engine's suspend request. First waits up to
+        LATE_SUSPEND seconds for that suspend, to resume the guest, unless the dead engine's supervisor is still
+        running.
         """
         left = engine_state.load(self._run_dir, domid)
         if left is None:

@@ -172,7 +172,7 @@ def _free_memory(xen: _Xen) -> int:
 
 def mapping_limit(nr_pfns: int, wanted: int | None) -> int:
     """Return how many bytes of a guest with `nr_pfns` pages an engine may keep mapped. `wanted`: the requested bytes;
-    None selects the default. The result is at most what one process can map.
+    None: the entire guest in a PV dom0, otherwise MAPPED_WITH_MEMORY. The result is at most what one process can map.
     """
     if wanted is None:
         wanted = max(nr_pfns, EXTENT_PAGES) * PAGE_SIZE if is_pv_dom0() else MAPPED_WITH_MEMORY

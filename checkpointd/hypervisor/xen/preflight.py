@@ -162,7 +162,9 @@ def evaluate(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int) -> Doma
 
 
 def _replicates(domain: GuestFacts, allow: UnsafeOptions) -> bool:
-    """Return whether the guest has a replicated disk, or a writable one that `allow` does not exempt from that."""
+    """Return whether the guest needs disk replication: a disk is configured for it, or is writable while --unsafe-disk
+    is not set in `allow`.
+    """
     return any(device.ours or (device.writable and not allow.disk) for device in domain.devices)
 
 

@@ -111,8 +111,9 @@ def plan(
 def _redefine(
     hypervisor: Hypervisor, info: DomainInfo, text: str, path: Path, allowed: AllowLists
 ) -> tuple[DomainInfo, list[CheckResult]]:
-    """Return the guest `info` as the xl configuration `text` redefines it, and a failed check if this host denies some
-    of its settings. Those are then omitted, so that the standbys can still check the rest. `path`: for messages.
+    """Return the guest's description under the new xl configuration `text`, and a list of failed checks. If this host
+    does not allow some settings, the list reports that, and the description omits them so that the standbys can still
+    check the rest. `path`: the xl file, for messages.
     """
     try:
         return hypervisor.redefine(info, Edit(xl_config=text)).info, []

@@ -61,9 +61,10 @@ class XenRestorer:
         shell: Callable[[ShellHost, str], PausedDomain] | None = None,
         disks: IncomingDisks | None = None,
     ) -> None:
-        """Only store the arguments. `incoming_files`: a directory for state that is emptied at boot. `context_check`
-        tests whether Xen can load the guest's CPU state; None: no test. `shell` returns the shell for a guest's UUID;
-        None: always use xl. `disks` creates the disk devices at promotion; None: hotplug scripts do.
+        """Prepare to keep one guest's replica, without creating a domain yet. `incoming_files`: the directory, emptied
+        at boot, that records which process is creating a domain for which guest. `context_check` tests whether Xen can
+        load the guest's CPU state; None: no test. `shell` returns the shell for a guest's UUID; None: always use xl.
+        `disks` creates the disk devices at promotion; None: hotplug scripts do.
         """
         self._domains = domains
         self._vm_host = ShellHost(domains, incoming_files, failover_log)
@@ -205,7 +206,9 @@ class XenRestorer:
 
     @property
     def _maintained(self) -> ReplicaDomain | None:
-        """The replica's memory, if it needs a paused domain. None: it is not open, or a secondary VM exists."""
+        """The ReplicaDomain whose paused domain must be kept ready for a failover. None if the replica's memory is not
+        open, or if a secondary VM replaces that domain.
+        """
         memory, vm = self._memory, self._vm
         return None if memory is None or memory.closed or (vm is not None and not vm.closed) else memory
 

@@ -22,8 +22,8 @@ def everything(headers: Iterable[Path]) -> str:
 
 
 def constants(text: str) -> str:
-    """Return the constants of a header. Plain numbers keep their values, which cffi needs for array sizes; the compiler
-    supplies the others.
+    """Return the numeric #defines of the header `text` as cffi declarations. Plain numbers keep their values, which
+    cffi needs for array sizes. Expressions become `...`, which the compiler fills in.
     """
     found = re.findall(r"^#define (\w+) +(\(|\d\w*)", text, re.MULTILINE)
     return "".join(f"#define {name} {'...' if value == '(' else value}\n" for name, value in found)

@@ -237,8 +237,8 @@ class PageCounts:
 def count_pages(words: memoryview) -> PageCounts:
     """Count the entries of a PAGE_DATA record by page type. `words` has a u64 for each, with its pfn and type.
 
-    A record may have 16 million, so only two bytes of each little-endian word are read: byte 7 has the type and the
-    reserved bits 59-56, and the upper half of byte 6 has bits 55-52.
+    The result also shows whether any word has a reserved bit set. A record may have 16 million words, so only two bytes
+    of each are read: byte 7 has the type and the reserved bits 59-56, and byte 6 the reserved bits 55-52.
     """
     top = words[7::8].tobytes()
     types = {kind: count for kind in range(16) if (count := top.count(kind << 4))}

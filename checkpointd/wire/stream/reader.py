@@ -300,7 +300,7 @@ class StreamReader:
     # -- position -----------------------------------------------------------------------------------
 
     def _mark(self, layer: Layer | None, name: str, record: int = 0, back: int = 0) -> None:
-        """Set the position to the header or record that is read now, which began `back` bytes ago."""
+        """Set `position`, which events and errors report, to the header or record that began `back` bytes ago."""
         self._position = Position(self._consumed - back, layer, record, self._epoch, name)
 
     def _mark_record(self, layer: Layer, name: str, back: int = 0) -> None:

@@ -52,7 +52,7 @@ class RemusStream:
     """
 
     def __init__(self, write: Callable[[BytesLike], object]) -> None:
-        """`write` is called with each part of the stream, in order. It must not keep the part after it returns."""
+        """`write` is called with each chunk of the stream's bytes, in order, and must not keep a reference to it."""
         self._write = write
 
     def begin(self, config: str, static_records: BytesLike) -> None:

@@ -67,7 +67,7 @@ def record_parts(record_type: int, *body: BytesLike) -> Iterator[BytesLike]:
 
 
 def encode(content: Content) -> Iterator[BytesLike]:
-    """Yield the bytes of a header or record that the reader has parsed, in parts. Padding is always zero."""
+    """Serialize a header or record that the reader has parsed, and yield its bytes in chunks. Padding is zeroed."""
     if isinstance(content, Record):
         yield from record_parts(content.type, content.body)
     else:

@@ -329,7 +329,7 @@ class _Disk:
 
     @property
     def failure(self) -> Problem:
-        """The problem of a disk whose volume has failed."""
+        """The Problem to report once this disk's volume has failed. It names the disk and the volume's device."""
         return volume_problem("the volume of disk {} (/dev/block/{}:{})".format(self.name, *self._storage), errno.EIO)
 
     def read_status(self) -> dm.MirrorStatus | None:
@@ -417,8 +417,8 @@ class _Disk:
         self._perform(self.machine.watch(mirror))
 
     def drain(self) -> None:
-        """Reload the mirror, for which the kernel waits until the volume and the NBD server have completed all writes
-        in flight. Raises OSError.
+        """Wait until the volume and the NBD server have completed all writes in flight, by reloading the disk's mirror
+        table. Raises OSError.
         """
         mirror = dm.mirror(self._device)
         if mirror is None or mirror.devices != HEALTHY:  # a reload would hide the failure from poll()
@@ -452,7 +452,7 @@ class _Disk:
             return bytes(content)
 
     def detach(self) -> None:
-        """Detach the mirror, and remove the device unless a guest has it open. Raises OSError."""
+        """Stop mirroring the disk, and remove its device-mapper device unless a guest has it open. Raises OSError."""
         if dm.kind(self._device):  # the hotplug script removes a device whose mirror was detached
             self._perform([MirrorStep.MARK_LOST, MirrorStep.TO_LINEAR])
         with contextlib.suppress(OSError):
@@ -508,8 +508,8 @@ class _Disk:
 
 
 def _remove_detached(info: DomainInfo) -> None:
-    """Remove the devices of disks that the guest had under an earlier engine, and that were detached since. The hotplug
-    script leaves them to the engine.
+    """Remove the device-mapper devices of disks that were unplugged from the guest while an earlier engine replicated
+    them. The hotplug script leaves their removal to the engine.
     """
     current = {dm.device_name(info.uuid, disk) for disk in info.disks}
     for name in set(dm.names(dm.device_name(info.uuid, ""))) - current:

@@ -97,7 +97,7 @@ class MirrorMachine:
         return [MirrorStep.TO_MIRROR] if self.state is MirrorState.COPYING else []
 
     def done(self, step: MirrorStep) -> None:
-        """Record that the driver has performed a step."""
+        """Record that the driver has performed `step`, and enter the state that matches the disk's table after it."""
         self.state = _STATE_AFTER.get(step, self.state)
         if step is MirrorStep.TO_LINEAR and self._volume_failed:
             self.state = MirrorState.FAILED

@@ -88,7 +88,7 @@ class NbdServer:
     """Controls one guest's NBD server and write log, from any process. Methods raise OSError and HypervisorError."""
 
     def __init__(self, run_dir: Path, uuid: str, devices: NbdDevices | None = None) -> None:
-        """`devices`: a substitute for the kernel's NBD devices, for tests."""
+        """Locate the guest's NBD server files in `run_dir`. `devices` replaces the kernel's in tests."""
         self.uuid = uuid
         self.directory = run_dir / _ROOT / uuid
         self._devices = devices or KernelNbd()
@@ -103,8 +103,8 @@ class NbdServer:
         return (self.directory / _DISKS).exists()
 
     def record(self) -> ServerRecord | None:
-        """Return the last server that was connected, which may have died since. None: there is none, or a new one is
-        starting.
+        """Return the process and the devices of the NBD server that was started last, which may have died since. None:
+        there is none, or a new one is starting.
         """
         with suppress(FileNotFoundError, codec.CodecError):
             return codec.loads(ServerRecord, (self.directory / _SERVER).read_bytes(), lenient=True)
@@ -131,7 +131,7 @@ class NbdServer:
         return pid is not None and proc.is_stopped(pid)
 
     def mirrors(self) -> list[str]:
-        """Return the devices of the guest's disks that are mirrored."""
+        """Return the names of the guest's device-mapper devices that have a mirror table."""
         return [name for name in self._disk_devices() if dm.kind(name) == "mirror"]
 
     def mirror_failed(self) -> bool:
@@ -171,8 +171,8 @@ class NbdServer:
             proc.kill(record.process)
 
     def detach(self) -> list[str]:
-        """Put the guest's disks directly on their volumes, and return the devices that were mirrored. Writes are not
-        recorded afterwards, so a resync follows.
+        """Replace the mirror table of each of the guest's disks by a linear one, and return the names of the devices
+        that were mirrored. The write log is marked as lost, because it misses later writes, so a resync follows.
         """
         mirrors = self.mirrors()
         if not mirrors:
@@ -197,7 +197,7 @@ class NbdServer:
 
     @staticmethod
     def describe_detach(device: str) -> str:
-        """Return the operator's message for a device that detach() has returned."""
+        """Return the log message that the mirror of `device` was detached, because its NBD server has failed."""
         return (
             f"Detached the replication mirror from {device}: its NBD server failed. A disk resync follows. No action "
             "is needed unless this recurs."
@@ -496,7 +496,7 @@ def detach_unserved(run_dir: Path) -> list[str]:
 
 
 def _is_locked(fd: int) -> bool:
-    """Return whether an NBD server has locked the file `fd`. The test takes a shared lock, so tests do not conflict."""
+    """Return whether an NBD server has locked the file `fd`. Concurrent calls do not affect each other's result."""
     if not try_lock(fd, fcntl.LOCK_SH):
         return True
     fcntl.flock(fd, fcntl.LOCK_UN)

@@ -40,7 +40,7 @@ class OutOfSync:
 
     @property
     def first(self) -> int:
-        """The first region in the set, counted across all disks; the number of all regions if it is empty."""
+        """The index, across all disks, of the first region left to transfer; the number of all regions if none is."""
         before = 0
         for regions, size in zip(self._regions, self._sizes, strict=True):
             if regions.count:
@@ -49,11 +49,11 @@ class OutOfSync:
         return before
 
     def sets(self) -> list[RegionSet]:
-        """Return all regions in the set."""
+        """Return the regions that the resync has yet to transfer."""
         return [some for regions in self._regions for some in regions.sets()]
 
     def add(self, sets: Iterable[RegionSet]) -> None:
-        """Add regions, which must be within their disks. Any part of them that was transferred is needed again."""
+        """Add regions, which must be within their disks. One that was partly transferred is needed in full again."""
         for some in sets:
             self._change(RegionBitmap.add, some)
             self._partial = {key: sectors for key, sectors in self._partial.items() if not some.has(*key)}
@@ -62,11 +62,13 @@ class OutOfSync:
                 chunks[some.first : some.end] = array("H", without(chunks[some.first : some.end].tobytes(), mask))
 
     def discard(self, regions: RegionSet) -> None:
-        """Remove regions, because they are equal on both hosts."""
+        """Record that these regions need no transfer, because they are equal on both hosts."""
         self._change(RegionBitmap.remove, regions)
 
     def written(self, disk: int, offset: int, length: int) -> None:
-        """Record a transferred write, in bytes. A region is removed once each of its sectors was written."""
+        """Record that `length` bytes at `offset` of a disk were transferred. A region is removed from the set once all
+        of its sectors were transferred.
+        """
         end = offset + length
         while offset < end:
             region, within = divmod(offset, REGION_BYTES)

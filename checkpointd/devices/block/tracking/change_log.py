@@ -94,9 +94,10 @@ class ChangeRecord:
         return dict(zip(self.samples, self.sample_eras or repeat(0), strict=False))
 
     def accepted_by(self, peer: str) -> ChangeRecord:
-        """Return this record with `crash_peer`, the standby at this host's last crash, cleared if that is `peer`.
+        """Return the record to store once `peer` has accepted a session: `crash_peer` is cleared if it is `peer`.
 
-        Call this once `peer` has accepted a session.
+        `crash_peer` names the host that was the standby when this host last crashed. That standby's containment check
+        also tests whether this volume was rolled back.
         """
         return replace(self, crash_peer="") if self.crash_peer == peer else self
 
@@ -257,7 +258,7 @@ class ChangeLog:
         return VolumeEvidence(Integrity.INTACT, samples, tuple(each.session for each in record.points))
 
     def _is_open(self, record: ChangeRecord) -> bool:
-        """Return whether dm-era has the era map open. It can then be read only through a metadata snapshot."""
+        """Return whether the kernel's dm-era target is using the era map of `record`, as it does while a guest runs."""
         running = not record.closed and record.map_format is EraMapFormat.DM_ERA
         return running and loop_of(self._directory / record.map_name) is not None
 
@@ -306,7 +307,7 @@ class ChangeLog:
     def stop_tracking(self, volume: Path | None = None) -> None:
         """Mark all regions as dirty, because the guest is about to write without an era map.
 
-        If that cannot be stored, remove the log. Pass `volume` after a failed start(), which may have left no record.
+        If that cannot be stored, remove the log. With `volume`, the log is created if a failed start() has left none.
         """
         try:
             with self._locked():
@@ -395,15 +396,15 @@ class ChangeLog:
     # ------------------------------------------------------------ outside the epoch stream
 
     def close(self, volume: Path) -> None:
-        """Merge the era map into the record, and store the stamp of a volume that no guest is using. Any later write
-        counts as a modification, even if the last run has crashed. Raises ValueError unless the volume is intact.
+        """Mark the log of a volume that no guest is using as closed: merge the era map into the record, and store the
+        volume's stamp, so that any later write counts as a modification. Raises ValueError unless the volume is intact.
         """
         with self._locked():
             self._close(self.load(), volume)
 
     def close_if_host_crashed(self) -> None:
-        """Call close() if the volume's last writer was still running when an earlier boot of this host ended. Raises
-        ValueError.
+        """Close the log if a crash of this host has left it open, so that any later write to the volume is detected as
+        a modification. Raises ValueError.
         """
 
         def interrupted() -> ChangeRecord | None:
@@ -471,9 +472,9 @@ class ChangeLog:
         self._update(None, lambda record: replace(record, dirty=dirty))
 
     def drop_points(self) -> None:
-        """Drop the sync points and invalidate the stamp, because the volume is about to be written without mark().
+        """Drop the log's sync points and invalidate its stamp, so that the next resync compares the entire volume.
 
-        If that cannot be stored, remove the log.
+        Call this before writes whose regions are not marked as dirty. If the change cannot be stored, remove the log.
         """
         try:
             self._update(None, lambda record: replace(record, points=(), closed=False))
@@ -481,9 +482,10 @@ class ChangeLog:
             self.remove()
 
     def rebase(self, volume: Path, baseline: Baseline) -> None:
-        """Store `baseline` for a volume that a resync is overwriting. Its clean regions must be on stable storage.
+        """Replace the log by one with the sync points and dirty regions of `baseline`, to store a resync's progress.
 
-        Each region that was written since the previous baseline was stored must have been dirty in that one.
+        The regions that are clean in `baseline` must be on the volume's stable storage. Since the last baseline was
+        stored, the resync must have written only to regions that were dirty in it.
         """
         with self._locked():
             samples: tuple[ExtentSample, ...] = ()
@@ -590,7 +592,7 @@ class ChangeLog:
         return Changes(replace(whole, unverified=_with(later, record.unverified), peers=peers), None)
 
     def written_since(self, record: ChangeRecord, volume: Path) -> bool:
-        """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
+        """Return whether a volume's stamp shows that it was modified after the last write that `record` has tracked."""
         if record.closed or not record.map_name or record.map_format is not EraMapFormat.FLAT:
             return write_evidence.written_since(volume, record.stamp, closed=record.closed)
         # The map's modification time is evidence only in its own boot, and only against times that were set during the
@@ -601,8 +603,8 @@ class ChangeLog:
         return now.counter > (self._directory / record.map_name).stat().st_mtime_ns
 
     def _map_overwritten(self, record: ChangeRecord) -> bool:
-        """Return whether another program may have written to a flat era map, so that dirty regions are missing from it.
-        The blocks of dm-era's map have checksums instead.
+        """Return whether another program may have written to an embedded guest's (FLAT) era map, so that dirty regions
+        are missing from it. The blocks of dm-era's map have checksums instead.
         """
         if record.closed or not record.map_name or record.map_format is EraMapFormat.DM_ERA:
             return False
@@ -615,8 +617,8 @@ class ChangeLog:
         return status.st_mtime_ns == status.st_ctime_ns or status.st_mtime_ns < written_ns < status.st_ctime_ns
 
     def _verified(self, volume: Path) -> ChangeRecord | None:
-        """Return the record with its era map merged into it, for a volume that is not in use. It keeps its sync points
-        only if nothing at all has changed the volume. None: there is no valid record.
+        """Return the stored ChangeRecord of an idle volume, with the era map's writes merged in. The result keeps its
+        sync points only if nothing at all has changed the volume. None: there is no valid record.
         """
         with self._ignoring_damage():
             record = self.load()
@@ -645,7 +647,7 @@ class ChangeLog:
         return same and not (self.written_since(record, volume) or self._map_overwritten(record))
 
     def _update(self, era_file: Path | None, change: Callable[[ChangeRecord], ChangeRecord]) -> None:
-        """Apply `change` to the stored record, unless that is invalid or names another era map than `era_file`."""
+        """Apply `change` to the stored ChangeRecord, unless it is invalid or names an era map other than `era_file`."""
         with self._locked(), self._ignoring_damage():
             record = self.load()
             if record is not None and record.map_name == (era_file.name if era_file else ""):
@@ -654,8 +656,8 @@ class ChangeLog:
                     self._store(changed)
 
     def _store(self, record: ChangeRecord) -> None:
-        """Replace the record atomically, and delete the era maps of earlier runs. The record names its own file, so
-        that a copy from a backup is recognized.
+        """Replace the stored ChangeRecord atomically, and delete the era maps of earlier runs. The file contains its
+        own file ID, so that a copy from a backup is recognized.
         """
 
         def content(fd: int) -> bytes:
@@ -684,7 +686,7 @@ class ChangeLog:
 
     @contextmanager
     def _ignoring_damage(self) -> Iterator[None]:
-        """Log why the change log is invalid, and continue after the `with` block."""
+        """Suppress the error of a damaged or missing change log file in the `with` block, and log it as a warning."""
         try:
             yield
         except (ValueError, FileNotFoundError) as error:

@@ -50,8 +50,8 @@ def create(
     guest's `device` on top of it.
 
     `volume`: the block device of the volume at `path`; it is returned if tracking is unavailable. `size`: bytes to use
-    of it; None: all. `loops`: held while a loop device is chosen. Raises OSError only if a change log that would miss
-    the guest's writes cannot be removed.
+    of it; None: all. `loops`: a lock to hold while a loop device is chosen. Raises OSError only if a change log that
+    would miss the guest's writes cannot be removed.
     """
 
     def attach(sectors: int, era_file: Path) -> None:
@@ -109,7 +109,10 @@ def remove(device: str) -> None:
 
 
 def mapped_volume(device: str, path: Path) -> AbstractContextManager[OpenVolume]:
-    """Provide the volume that a guest's device maps, and that was attached from `path`. Raises OSError."""
+    """Return a context manager that yields the OpenVolume below the guest's device-mapper device `device`.
+
+    `path`: the volume's path when the disk was attached. Raises OSError.
+    """
     table = dm.read(device)
     if table is None or table.kind not in ("linear", "mirror"):
         raise OSError(errno.ENXIO, os.strerror(errno.ENXIO), device)
@@ -117,7 +120,9 @@ def mapped_volume(device: str, path: Path) -> AbstractContextManager[OpenVolume]
 
 
 def volume_below(device: str, table: dm.Table) -> dm.Device:
-    """Return the volume of a guest's device that has this table, below the era device if any. Raises OSError."""
+    """Return the major and minor number of the volume below the guest's device-mapper device `device`, skipping a
+    dm-era device in between. `table`: the current table of `device`. Raises OSError.
+    """
     era = dm.read(name_of(device))
     return _devices(era)[1] if era else dm.volume_of(table)
 
@@ -203,7 +208,10 @@ def _usage(name: str) -> era_map.Usage:
 
 @contextmanager
 def _exclusive(era_file: Path) -> Iterator[None]:
-    """Lock an era device against other processes, because a message to a suspended device would never return."""
+    """Lock the era map `era_file` against other processes for a `with` block.
+
+    This keeps one from sending a message to the dm-era device while another has suspended it, which would hang.
+    """
     with era_file.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield

@@ -62,12 +62,12 @@ class Usage(NamedTuple):
 
     @property
     def _normal(self) -> int:
-        """The number of blocks in normal use: the era array, two write sets, and a margin for dm-era's structures."""
+        """The metadata blocks that dm-era normally uses: for each region's era, two write bitmaps, and a margin."""
         return (4 * self.regions + 2 * self.regions // 8) * 102 // 100 // _BLOCK + 32
 
 
 def size_of(kind: EraMapFormat, regions: int) -> int:
-    """Return how many bytes to allocate for a new map."""
+    """Return how many bytes to allocate for a new era map in the format `kind`, for a disk of `regions` regions."""
     # dm-era fails the guest's writes if its metadata is full. It needs up to three copies of 4 bytes for each region;
     # the rest is a margin, which also lets the disk grow.
     return 4 * regions if kind is EraMapFormat.FLAT else -(-((8 << 20) + 64 * regions) // _BLOCK) * _BLOCK

@@ -53,10 +53,10 @@ class PeerBitmap:
         return replace(self, compressed=compress(self.baseline(written).dirty))
 
     def extended_to(self, point: SyncPoints) -> PeerBitmap:
-        """Return a copy whose range of sync points in the session of `point` is extended up to `point`.
+        """Return a copy of this bitmap whose range of sync points in the session of `point` extends up to `point`.
 
-        The result is valid if the bitmap has every write since its own sync point, and the volume has every write
-        before `point`.
+        The caller ensures that the bitmap marks every write since its present sync point, and that the volume has every
+        write before `point`.
         """
         points = (
             each._replace(last=max(each.last, point.last)) if each.session == point.session else each
@@ -82,7 +82,7 @@ def confirmed(bitmaps: Sequence[PeerBitmap], peer: str, theirs: Baseline | None)
 
 
 def newest(bitmaps: Iterable[PeerBitmap]) -> tuple[PeerBitmap, ...]:
-    """Return the first PEERS_MAX bitmaps that have a sync point."""
+    """Return the bitmaps to keep: the first PEERS_MAX of `bitmaps`, given newest first, that have a sync point."""
     return tuple(each for each in bitmaps if each.points)[:PEERS_MAX]
 
 
@@ -98,7 +98,9 @@ def pack(disk: int, bitmap: PeerBitmap) -> bytes | None:
 
 
 def pack_point(disk: int, point: SyncPoints) -> bytes:
-    """Encode a BITMAPS payload that has only a sync point, which the receiver passes to PeerBitmap.extended_to()."""
+    """Encode a BITMAPS payload without a bitmap, which adds the sync points up to `point` to the standby's inherited
+    bitmaps of `disk`.
+    """
     return _HEAD.pack(disk, 1, b"", b"") + _POINTS.pack(bytes.fromhex(point.session), point.first, point.last)
 
 

@@ -37,7 +37,7 @@ class RecentWrites:
         self._blocks: dict[int, tuple[int, int]] = {}  # number of writes and era by offset, oldest first
 
     def add(self, offset: int) -> None:
-        """Record a write at this offset, in bytes."""
+        """Count a write to the block that contains the byte `offset`, which makes it a candidate for sampling."""
         block = offset - offset % SAMPLE_BYTES
         self._blocks[block] = self._blocks.pop(block, (0, 0))[0] + 1, self.era
         if len(self._blocks) > CANDIDATES_MAX:
@@ -69,7 +69,7 @@ def matching(volume: Path, samples: DatedSamples) -> DatedSamples:
 def first_unverified_era(eras: Collection[int]) -> int:
     """Return the first era whose writes may be missing from a volume; 0: those of any era may be.
 
-    `eras`: of the samples that match the volume. One match is weak evidence, so the result is the oldest of the newest
-    MATCHES eras.
+    `eras`: the eras of the dated samples that match the volume. One match is weak evidence, so the result is the oldest
+    of the newest MATCHES eras.
     """
     return min(sorted(filter(None, eras))[-MATCHES:], default=0)

@@ -36,7 +36,7 @@ class StorageProbe:
     """Tests one block device or raw file. One thread at a time may use it."""
 
     def __init__(self, name: str, source: Path) -> None:
-        """`name`: for messages. `source`: the path that opens the volume."""
+        """Prepare to test the volume at the path `source`, without opening it yet. Messages call it `name`."""
         self.name = name
         self._source = source
         self._stamp: write_evidence.Stamp | None = None  # at the last test

@@ -1,7 +1,8 @@
-"""Creates sync points outside the epoch stream, for a peer that receives a volume in rounds.
+"""Creates sync points without checkpoints, for a peer such as a learner that receives a volume in rounds.
 
-A round begins with start(). The peer stores its dirty bitmap for the new point, and only then receives those regions.
-What it receives may be newer than the point. So a region that was written since must not become clean for that point.
+A round begins with start(). The peer stores its dirty bitmap for the new point, and only then receives the dirty
+regions. What it receives may be newer than the point. So a region that was written since must not become clean for that
+point.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class SyncSource:
         return difference(theirs and changes.baseline_for(theirs), theirs, region_count(self._size))
 
     def written(self, point: SyncPoints) -> bytes:
-        """Return the bitmap of the regions that were written since start() of this point."""
+        """Return the bitmap of the regions that the guest has written since start() recorded the sync point `point`."""
         record, eras = self._log.changes(*self._run)
         era = next((each.era for each in record.peers if point in each.points), None)
         if era is None:

@@ -61,7 +61,7 @@ class Backends:
 
     def _revoke_grants(self) -> bool:
         """Revoke the guest's grants and return True, unless a backend still maps one. In that case, close the disks
-        again and return False: with requests in flight, blkback reports Closed but keeps its ring mapped.
+        again and return False. blkback keeps its ring mapped if it was closed with requests in flight.
         """
         mapped = lib.xen_revoke_grants(self._libs, self._domid)
         if mapped == -errno.EOPNOTSUPP:

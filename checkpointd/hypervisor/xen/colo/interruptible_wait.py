@@ -26,7 +26,7 @@ class Waiter:
         self._interrupted.set()
 
     def check(self) -> None:
-        """Raise HypervisorError after interrupt()."""
+        """Raise HypervisorError if interrupt() was called to abort the rollback."""
         if self._interrupted.is_set():
             raise HypervisorError(f"The rollback of domain {self._domid} was interrupted. The domain stays paused.")
 

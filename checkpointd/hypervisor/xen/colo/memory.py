@@ -22,7 +22,9 @@ class DomainMemory:
     """Resets the memory of one paused shell to a replica's image. The methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int, rings: Collection[int], waiter: Waiter) -> None:
-        """Change nothing yet. `rings`: the pfns that dom0's daemons map, which are never freed, written or compared."""
+        """Prepare to reset the memory of domain `domid`, without changing it yet. `rings`: the pfns of its xenstore and
+        console rings, which are never freed, written or compared.
+        """
         self._libs = libs
         self._domid = domid
         self._rings = rings
@@ -134,8 +136,8 @@ class DomainMemory:
         return dirty
 
     def _complement(self, wanted: Bitmap) -> Bitmap:
-        """Return the domain's pfns that are neither in `wanted` nor ring pages. They may extend beyond the end of
-        `wanted`, because a new shell may have memory there.
+        """Return the domain's pfns that are neither in `wanted` nor ring pages. The result may be a longer bitmap than
+        `wanted`, because a new shell may have memory at higher pfns.
         """
         end = ffi.new("uint64_t *")
         check(lib.xen_nr_pfns(self._libs, self._domid, end), f"Cannot query domain {self._domid}")

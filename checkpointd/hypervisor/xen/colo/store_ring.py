@@ -85,14 +85,18 @@ class StoreConnection:
             self._can_reconnect = bool(page.fields[FEATURES] & _CAN_RECONNECT)
 
     def can_reset(self) -> bool:
-        """Return False if reset() would probably fail, because the guest was paused within a request."""
+        """Return whether reset() is likely to succeed. False if xenstored cannot reconnect a ring, and the guest was
+        paused while it was writing a request.
+        """
         if self._can_reconnect:
             return True
         with self._mapped() as page:
             return page.ends_with_request()
 
     def reset(self, port: int) -> None:
-        """Reset the connection, and bind it to the new event channel `port`. No earlier request is executed later."""
+        """Reset the domain's xenstore ring and watches, and bind the ring to the new event channel `port`. Once this
+        returns, xenstored executes no request from before the reset.
+        """
 
         def introduce() -> None:
             self._store.introduce(self._domid, self._pfn, port)

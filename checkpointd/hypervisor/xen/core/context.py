@@ -53,8 +53,8 @@ def cpu_policy(static_records: bytes) -> tuple[bytes, bytes]:
 
 
 def with_msrs_cleared(context: bytes, current: bytes) -> bytes:
-    """Return `context` with entries that first clear the MSRs of the domain's `current` context. Raises
-    HypervisorError.
+    """Return the saved HVM `context` with added entries, so that loading it first zeroes each MSR that is in `current`,
+    the domain's present context. Raises HypervisorError.
 
     A saved context omits the MSRs that are 0, so loading it unchanged would keep the domain's old values for them. A
     fixed list of MSRs would not do: Xen rejects those that are not in the guest's CPU policy.

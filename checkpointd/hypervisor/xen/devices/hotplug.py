@@ -252,8 +252,8 @@ def _remove_unused_server(uuid: str, state_dir: Path, run_dir: Path) -> None:
 
 
 def _boot_device(disk: str, target: str, root: Path) -> str:
-    """Return the device through which a boot loader in dom0 reads a volume. During a reboot under protection, the
-    guest's own device still holds the volume exclusively, so the boot loader uses that one.
+    """Return the device-mapper device through which a boot loader in dom0 reads the volume `target`. One is created
+    unless the volume already has one, as it does while a protected guest reboots.
     """
     device = dm.device_over(Path(target), root)
     if device is None:
@@ -311,9 +311,9 @@ def _maps(device: str, path: Path) -> bool:
 
 
 def _track(admitted: _AdmittedDisk, volume: str, path: Path, size: int | None, root: Path) -> str:
-    """Start the change log of the `admitted` disk on the block device `volume`, and return the device on which to
-    create the guest's device. `size`: in bytes; None: the entire volume. Raises VolumeError if `volume` is not the one
-    that the start gate has checked at the configured `path`, and OSError.
+    """Start to track the writes to the block device `volume` in the change log of the `admitted` disk. Returns the
+    device on which to stack the guest's device. `size`: in bytes; None: the entire volume. Raises VolumeError if
+    `volume` is not the one that the start gate has checked at the configured `path`, and OSError.
     """
     records, uuid, disk = admitted
     with open_volume.of_device(Path(volume), path) as opened:

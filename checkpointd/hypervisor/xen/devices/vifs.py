@@ -37,7 +37,7 @@ def vifs_among(domid: int, devices: Iterable[Device], present: Iterable[str]) ->
 
 
 def obstacles_for(domid: int, devices: Sequence[Device]) -> InterfaceProblems:
-    """Return the guest's interfaces whose output cannot be buffered (see check_interfaces())."""
+    """Map the name of each of the guest's interfaces whose output cannot be buffered to the reason."""
     return check_interfaces(_interfaces(domid, devices))
 
 
@@ -95,7 +95,9 @@ class GuestNetwork:
         return self._events.fileno()
 
     def follow(self, devices: Iterable[Device]) -> None:
-        """Buffer new vifs, and restore filters that another program has removed. Raises HypervisorError."""
+        """Start to buffer the output of new vifs in `devices`, and restore the buffer's tc filters if another program
+        has removed them. Raises HypervisorError.
+        """
         try:
             self._events.clear()
             self.output.sync_interfaces(self._names(devices))

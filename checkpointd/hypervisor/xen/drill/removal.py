@@ -48,7 +48,7 @@ class Watchdog:
         )
 
     def close(self) -> None:
-        """Kill the watchdog process, without removing the copy."""
+        """Kill the watchdog process, so that it does not remove the drill's copy of the guest."""
         with self._shell:
             self._shell.kill()
 

@@ -60,7 +60,9 @@ class CopyState:
         return "its QEMU has exited" if self._qemu and is_exiting(self._qemu) else None
 
     def sample(self) -> Sample:
-        """Return the state of the running domain. Xen pauses a busy one briefly, to read its registers."""
+        """Return the CPU time, vCPU activity and device connections of the drill's copy. Unless the domain is idle, Xen
+        pauses it briefly to read its registers.
+        """
         libs, domid, info = self._libs, self._domid, self._query()
         outside_kernel = bool(info.flags & lib.XEN_STATE_BLOCKED) or is_in_user_mode(hvm_context(libs, domid))
         # No checkpoint has the event channel callback. PV drivers register it again before they enable interrupts.

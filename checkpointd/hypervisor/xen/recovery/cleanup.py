@@ -349,11 +349,11 @@ def late_suspend_window(pending: float | None) -> float:
 def _leave_to(
     saver: str, run_dir: Path, state: engine_state.SavedEngineState, pending: float | None, ops: DomainOps
 ) -> bool:
-    """Let `saver`, another tool that is saving the guest, take over from the dead engine, and return True.
+    """Hand the dead engine's suspend of the guest over to `saver`, another tool that is saving it, and return True.
 
     That tool requests a suspend and waits for the acknowledgement. A guest that is already suspended for the dead
-    engine cannot acknowledge, so this function does so on its behalf, and raises HypervisorError until it can. There is
-    nothing to do if `pending` is 0.0, which means that the engine has left no suspend request.
+    engine cannot acknowledge, so this function does so on its behalf. Raises HypervisorError unless the guest is
+    suspended and the tool's request has arrived. Does nothing if `pending` is 0.0 (the engine has left no request).
     """
     suspended = _is_suspended(state.domid, ops)
     if pending == 0.0 or (suspended and ops.withdraw_suspend(state.domid)):
@@ -452,8 +452,8 @@ def _lock(run_dir: Path, domid: int, *, force: bool) -> engine_state.DomainLock:
 
 
 def _synthetic_state(domid: int, ops: DomainOps) -> engine_state.SavedEngineState | None:
-    """Return a substitute for a missing state file, for a forced clean-up. None: the domain
-    does not exist.
+    """Return a minimal engine state with which a forced clean-up can run although the domain has no state file. None:
+    the domain does not exist.
     """
     domain = ops.query(domid)
     return None if domain is None else engine_state.SavedEngineState(domain.uuid, domid, identify())

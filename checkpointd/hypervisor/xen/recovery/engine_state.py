@@ -30,8 +30,8 @@ LOCK_RETRY: Final = 0.02  # s between two attempts, because flock has no timeout
 @codec.serializable
 @dataclass(frozen=True, slots=True)
 class SavedEngineState:
-    """One engine's changes to one domain. Written before the engine does anything that can block the guest, and
-    removed once all is undone.
+    """The state file from which an engine's changes to a domain are undone if the engine dies. It is written before the
+    engine does anything that can block the guest, and removed once all is undone.
     """
 
     uuid: str  # of the guest

@@ -63,7 +63,7 @@ class SupervisorState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class EngineHeartbeat:
-    """The engine has written to its pipe."""
+    """The engine has written a heartbeat to its pipe to the supervisor, so it is not hung."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,9 @@ class SessionStarted:
 
 @dataclass(frozen=True, slots=True)
 class TermEnded:
-    """Event: the guest has a later term, or has joined or left a cluster, so its old secondary is not notified."""
+    """Event: the guest has a later term, or has joined or left a cluster, so the supervisor must stop sending messages
+    to the engine's secondary.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +125,9 @@ class CleanupDone:
 
 @dataclass(frozen=True, slots=True)
 class CleanupFailed:
-    """A step of CleanUp has failed. `frozen`: the ioreq server remains, so the guest is stalled or soon will be."""
+    """A step of undoing the dead engine's changes (CleanUp) has failed. `frozen`: the engine's ioreq server remains and
+    no longer replies, so the guest is stalled or soon will be.
+    """
 
     frozen: bool
 
@@ -203,8 +207,8 @@ class RemoveState:
 
 @dataclass(frozen=True, slots=True)
 class Unplug:
-    """Unplug the guest's output if the output state file permits it. If the guest has ended, remove that file. Result:
-    UnplugDone; none if this failed or the domain is locked.
+    """Instruction: unblock the guest's output if its output state file shows that no secondary can have a replica. If
+    the guest has ended, remove that file. Result: UnplugDone; none if this failed or the domain is locked.
     """
 
     invalidated: bool = False  # the secondary has confirmed this engine's final message, which also permits it
@@ -251,8 +255,8 @@ class SupervisorMachine:
     """
 
     def __init__(self, pid: int, uuid: str, *, ticks: int, tick: float, cpu_time: float) -> None:
-        """Start to monitor engine `pid`. It is killed if it is idle and sends no heartbeat for `ticks` ticks of `tick`
-        seconds. `cpu_time`: the CPU seconds that it has used so far.
+        """Start to monitor engine `pid`. It is killed if it is idle and sends no heartbeat for `ticks` polling periods
+        of `tick` seconds each. `cpu_time`: the CPU seconds that it has used so far.
         """
         self.state = SupervisorState.MONITORING
         self._pid = pid
@@ -277,7 +281,7 @@ class SupervisorMachine:
 
     @property
     def interval(self) -> float:
-        """Seconds from one RetryTick to the next."""
+        """The seconds between two retries (RetryTick) of unfinished cleanup steps and messages, in this state."""
         slow = self.state in (SupervisorState.FINAL_MESSAGE, SupervisorState.UNPLUGGING)
         return FINAL_MESSAGE_INTERVAL if slow else NOTIFY_INTERVAL
 
@@ -442,8 +446,8 @@ class SupervisorMachine:
         return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
 
     def _on_reply(self, message: Message) -> list[SupervisorInstruction]:
-        """Handle the secondary's reply during recovery. Enter DONE if it confirms that the guest has ended. If it has
-        failed over, return the instruction to pause the local guest, unless a new engine will do that.
+        """Handle the secondary's reply during recovery. Enter DONE if the reply confirms the guest's end. If it reports
+        a failover, return the instruction to pause the local guest, unless a new engine will do that.
         """
         if isinstance(message, Invalidated) and self._ended:
             self.state = SupervisorState.DONE

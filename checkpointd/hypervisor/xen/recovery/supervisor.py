@@ -241,8 +241,8 @@ class EngineMonitor:
             return 0.0
 
     def _is_replaced(self) -> bool:
-        """Return whether another engine protects the guest. After a clean detach the same process also counts, if it
-        has attached to the guest's new domain after a reboot.
+        """Return whether another engine now protects the guest. If the monitored engine has detached cleanly, its own
+        process counts too: it attaches again when the guest has rebooted.
         """
         with contextlib.suppress(HypervisorError):
             if self._machine.state is m.SupervisorState.FINAL_MESSAGE:

@@ -54,9 +54,9 @@ class SupervisorHandle:
         command: Sequence[str] = PROGRAM,
         on_start: Callable[[int], object] = lambda pid: None,
     ) -> None:
-        """Start no process yet. `disks`: the supervisor also runs the guest's NBD server. `timeout`: seconds without a
-        heartbeat after which it kills this process. `on_start` is called with the pid of each new supervisor; after a
-        restart, the heartbeat thread calls it.
+        """Prepare the command line of the domain's supervisor, which start() runs. `disks`: the supervisor also runs
+        the guest's NBD server. `timeout`: seconds without a heartbeat after which the supervisor kills this process.
+        `on_start` is called with the pid of each new supervisor; after a restart, the heartbeat thread calls it.
         """
         engine = identify()
         self._command = [
@@ -92,8 +92,8 @@ class SupervisorHandle:
                 self._killed = True
 
     def set_peer(self, peer: PeerEndpoint) -> None:
-        """Send the supervisor the address and keys of a new session. If the engine dies, the supervisor reports that in
-        the previous session too, because the secondary may not have received the new HELLO yet.
+        """Send the supervisor the address and keys with which to report the engine's death in a new session. It also
+        keeps those of the previous session, because the secondary may not have received the new HELLO yet.
         """
         with self._lock:
             self._peers = [*self._peers[-1:], peer]

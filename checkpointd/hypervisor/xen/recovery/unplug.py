@@ -47,8 +47,8 @@ def unplug_if_allowed(
 ) -> UnplugResult:
     """Unblock the output that a dead engine has left blocked, if no secondary can have a replica of the guest.
 
-    The caller holds the domain's lock. `invalidated`: an engine whose secondary has just confirmed that it has no
-    replica; that counts only if this engine has blocked the output. Raises HypervisorError; the call can be retried.
+    The caller holds the domain's lock. `invalidated`: an engine whose secondary has just discarded its replica; output
+    that this engine has blocked is then unblocked too. Raises HypervisorError; the call can be retried.
     """
     domain = ops.query(domid)
     state = _load(run_dir, domid, domain.uuid if domain and not domain.ended else None)
@@ -70,7 +70,9 @@ def force_unplug(run_dir: Path, domid: int, uuid: str) -> None:
 
 
 def find(run_dir: Path, *, uuid: str | None = None, domid: int | None = None) -> list[int]:
-    """Return the domids that have an output state file: `domid` itself, or all with this UUID."""
+    """Return the domids for which an engine has left a record of output buffering (an output state file). Considers
+    only `domid` if it is given, and otherwise the domains of guest `uuid`.
+    """
     if domid is not None:
         return [domid] if output_state.path_of(run_dir, domid).exists() else []
     return [state.domid for state in output_state.read_all(run_dir) if state.uuid == uuid]

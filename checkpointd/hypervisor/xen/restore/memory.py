@@ -72,11 +72,11 @@ class MappedMemory:
         return sum(domid != DOM0 for domid in list(self._extents.values())) * EXTENT_PAGES * PAGE_SIZE
 
     def attach(self, domid: int, rings: Collection[int] = ()) -> None:
-        """Take future allocations from the paused domain `domid`, or from this process if `domid` is DOM0. Existing
-        pages stay where they are until move().
+        """Allocate further pages of the replica in the paused domain `domid`, or in this process if `domid` is DOM0.
+        Existing pages stay where they are until move().
 
-        `rings`: the pfns of a shell's xenstore and console rings, which are kept; all its other memory is freed. This
-        process maps private pages in their place. Without `rings`, the domain must have no memory.
+        `rings`: the pfns of a shell's xenstore and console rings. The shell's other pages are freed, and this process
+        uses private memory for the rings' pfns. Without `rings`, the domain must have no memory.
         """
         self.detach()
         self._private = sorted({*rings, APIC_PFN})
@@ -138,8 +138,8 @@ class MappedMemory:
             lib.xen_copy_differing(self.address + first * PAGE_SIZE, source + index * PAGE_SIZE, 1 + len(rest))
 
     def move(self) -> bool:
-        """Move one 2 MiB extent that is still in earlier memory to the domain of the last attach(). Returns False if
-        all have been moved. After an error the extent is in this process's memory, and is the next to be moved.
+        """Move one 2 MiB extent from a previous domain or from dom0 to the domain of the last attach(). Returns False
+        if none is left to move. After an error the extent is in this process's memory, and the next call retries it.
         """
         if not self._elsewhere:
             return False

@@ -296,7 +296,7 @@ class FailoverResumer:
 
     No split brain (invariant 4): a domain that may have run is never rebuilt. If it is gone, it has terminated or
     migrated. The guest's file in IncomingFiles is removed before the domain is unpaused. So a missing file shows that
-    the guest may have run, even if a full disk prevented writing FINISHED.
+    the guest may have run, whatever phase the record has.
     """
 
     def __init__(

@@ -13,7 +13,7 @@ from checkpointd.util.proc import HostIdentity
 
 @dataclass(frozen=True, slots=True)
 class DomainEntry:
-    """A local domain."""
+    """The domid, name and state of one Xen domain on this host."""
 
     domid: int
     name: str
@@ -65,7 +65,7 @@ class PausedDomain(Protocol):
 
     @property
     def rings(self) -> Collection[int]:
-        """The pfns that dom0's daemons have mapped before finish(). They must not be written or freed."""
+        """The pfns of the xenstore and console rings, if dom0 maps them before finish(). Never write or free them."""
         ...
 
     def create(self, config: str, static_records: bytes, started: Callable[[HostIdentity | None], None]) -> None:

@@ -259,7 +259,7 @@ class XlReceiver:
         ]
 
     def _held(self) -> DomainEntry | None:
-        """Return the domain that create() has made; None if it no longer exists."""
+        """Return the paused domain that xl has created for the replica; None if it no longer exists."""
         here = self._domains.all_of(self.uuid)
         return next((found for found in here if found.domid == self.domid), None)
 

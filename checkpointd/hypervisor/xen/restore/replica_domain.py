@@ -131,8 +131,8 @@ class ReplicaDomain:
         )
 
     def describe(self, description: Description) -> None:
-        """Set the guest's description as of the replica's epoch. If the present domain does not suit it, the next
-        maintain() or ensure() replaces that domain. Never blocks or raises.
+        """Update the configuration and CPU policy from which the replica's domain is built. If they require a different
+        domain, the next maintain() or ensure() replaces the present one. Never blocks or raises.
         """
         if not description.needs_same_domain(self._description):
             self._description, self.domid = description, None
@@ -188,7 +188,7 @@ class ReplicaDomain:
         self._domain = None
 
     def discard(self) -> None:
-        """Destroy the domain, but keep the pages. An error is only logged."""
+        """Destroy the replica's domain. Its pages stay mapped, and can move to a new one. An error is only logged."""
         self._cancel()
         self._try_destroy()
 
@@ -206,7 +206,7 @@ class ReplicaDomain:
             )
 
     def _verify(self) -> bool:
-        """Return whether the domain can be promoted. Pauses it again after an `xl unpause`."""
+        """Return whether the replica's domain can be promoted. If an operator has unpaused it, pause it again."""
         if self.domid is None or self._domain is None or self._built_from is not self._description:
             self.domid = None
             return False
@@ -262,7 +262,7 @@ class ReplicaDomain:
             self.failure = failure
 
     def _build(self) -> None:
-        """Replace the domain, if there is one, and move all pages to the new one."""
+        """Destroy the replica's domain, if it has one, create a new paused domain, and move all pages into it."""
         description = self._description
         self._destroy()
         self._reservation.acquire()  # which also destroys a domain that discard() has left

@@ -95,7 +95,9 @@ class ContextCheck:
         self._due = False
 
     def cancel(self) -> None:
-        """Start to destroy the scratch domain, if there is one. If the test is unfinished, finish() creates another."""
+        """Start to destroy the scratch domain on which the guest's CPU state is tested, if there is one. An unfinished
+        test stays pending, and finish() creates a new domain for it.
+        """
         if self._scratch is not None:
             self._scratch.close()
             self._scratch = None

@@ -39,7 +39,7 @@ def balloon_target(size: int, target: int, video: int, most: int) -> int:
 
 
 def with_name(config: str, name: str) -> str:
-    """Set the name in `config`. Malformed input is returned unchanged, for xl to reject."""
+    """Return `config` (libxl's JSON) with the domain name `name`. Malformed input is returned as is; xl rejects it."""
     try:
         fields = json.loads(config)
         fields["c_info"]["name"] = name

@@ -68,9 +68,9 @@ class LastDomains:
             (self._directory / f"{uuid}.last").unlink(missing_ok=True)
 
     def complete(self, present: Mapping[str, LocalGuest]) -> dict[str, LocalGuest]:
-        """Record the guests in `present`, which have a domain, and return them by UUID together with the recorded
-        guests whose domain is gone. Those have the state UNKNOWN while xl may still recreate them, and later the reason
-        for their end.
+        """Return the state of each guest by UUID: those in `present`, which have a domain, and those whose domain has
+        disappeared. The latter are UNKNOWN while xl may still recreate the domain, and then have the reason for its
+        end. Also updates each guest's file.
         """
         known, guests = self._read_all(), dict(present)
         for uuid, guest in present.items():

@@ -79,9 +79,9 @@ def follow(
     defer: Callable[[], None] | None = None,
 ) -> None:
     """Destroy, restart or preserve the domain at each shutdown, as configured, and follow the guest across reboots.
-    Returns once it is not restarted, or `is_ours(domid)` is False. `wait` returns when a domain may have shut down or
-    disappeared. `on_end` gets the reason before a domain is removed. `defer` waits for another toolstack to act first.
-    Raises HypervisorError.
+    Returns after a shutdown without a restart, or once `is_ours(domid)` reports that this process is no longer
+    responsible for the domain. `wait` returns when a domain may have shut down or disappeared. `on_end` gets the reason
+    before a domain is removed. `defer` waits for another toolstack to act first. Raises HypervisorError.
     """
     while is_ours(domid):
         stopped = toolstack.stopped(domid, uuid)

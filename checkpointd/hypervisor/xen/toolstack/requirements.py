@@ -487,9 +487,9 @@ _DOM0_MEM: Final = re.compile(rf"(^| )dom0_mem=((min:|max:)?({_SIZE}|({_SIZE}\+)
 
 
 def check_can_restore(config: str, *, xl: str = "xl", timeout: float = TIMEOUT, root: str = "/") -> Problem | None:
-    """Check that xl can build the guest of `config` on this host. Runs `xl list 0` for at most `timeout` s, which
-    exercises xl's libraries, xenstored and Xen without side effects. An empty `config` tests only xl. Any other must
-    have passed permissions.require_allowed().
+    """Return why xl could not build the guest of `config` on this host, or None. Checks the guest's requirements, such
+    as bridges, and runs `xl list 0` for at most `timeout` s to test xl, xenstored and Xen. An empty `config` tests only
+    xl. Any other must have passed permissions.require_allowed().
     """
     if absent := missing(config, root):
         return Problem(

@@ -71,8 +71,8 @@ def _number(status: os.stat_result) -> str:
 
 
 def _has_foreign_holder(device: Path) -> bool:
-    """Return whether a device other than a guest's (dm.device_name()) is stacked on this one, such as dm-crypt. A
-    device-mapper device that is being removed is still a holder, but its name is unreadable.
+    """Return whether a device that checkpointd has not created, such as dm-crypt, is stacked on the block device with
+    the sysfs directory `device`. Ignores a device-mapper device that is being removed, whose name is unreadable.
     """
     names = (text_or_empty(each / "dm/name") if each.match("dm-*") else each.name for each in device.glob("holders/*"))
     return any(name and not name.startswith("ckpt-") for name in names)
