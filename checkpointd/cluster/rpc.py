@@ -238,7 +238,7 @@ class RpcClient(Closing):
     """Calls the agents of a cluster with this host's key. Thread-safe; calls do not wait for each other."""
 
     def __init__(self, keys: KeyPair, timeout_factor: int = 1) -> None:
-        """`timeout_factor` multiplies the timeout of each request."""
+        """Create a client that authenticates with `keys`. `timeout_factor` multiplies the timeout of each request."""
         self._factor = timeout_factor
         self._keys = keys
         self._context = sockets.new_context()
@@ -288,11 +288,11 @@ class RpcClient(Closing):
             while pending and self._exchange(request, pending, results, deadline):
                 pass
         finally:
-            for connection in pending:
-                connection.close()
             with self._lock:
-                self._calls -= 1
+                self._calls -= 1  # first: SIGINT may interrupt the rest, and close() would then wait forever
                 self._lock.notify_all()
+                for connection in pending:
+                    connection.close()
         late = f"has not replied within {timeout:g} s. Check that the host is up, and check its load."
         return results | {
             host.id: _unavailable(host, _INTERRUPTED if self._closed else late) for host in pending.values()
@@ -366,15 +366,17 @@ class RpcClient(Closing):
 
     def close(self) -> None:
         """Close all connections. Calls in progress fail with ClusterError. Idempotent."""
-        with self._lock:
-            self._closed = True
-            self._interrupt.set()
-            self._lock.wait_for(lambda: not self._calls)
-            self._interrupt.close()
-            for idle in self._idle.values():
-                while idle:
-                    idle.pop().close()
-        self._context.destroy()  # term() would wait forever for a socket that SIGINT has left open
+        try:
+            with self._lock:
+                self._closed = True
+                self._interrupt.set()
+                self._lock.wait_for(lambda: not self._calls)
+                self._interrupt.close()
+                for idle in self._idle.values():
+                    while idle:
+                        idle.pop().close()
+        finally:
+            sockets.close_context(self._context)
 
 
 def _unavailable(host: Host, reason: str) -> ClusterError:

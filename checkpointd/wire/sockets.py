@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import zmq
 
-from checkpointd.util.errors import WireError
+from checkpointd.util.errors import Terminated, WireError
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, CONTROL_PAYLOAD_MAX, BytesLike
 
 if TYPE_CHECKING:
@@ -59,6 +59,7 @@ _POLLIN: Final = int(zmq.POLLIN)  # arithmetic on the enum takes longer than the
 _LAST_PART: Final = int(zmq.NOBLOCK)
 _MORE_PARTS: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 _monitors: Final = itertools.count()  # each monitor needs a unique address in its context
+_left_open: Final[list[Context]] = []  # see close_context(); the garbage collector would terminate them
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +135,18 @@ def new_context(bulk_threads: int = 1) -> Context:
     return context
 
 
+def close_context(context: Context) -> None:
+    """Close a context and its sockets. If a signal is ending the command, leave that to the exit of the process.
+
+    The signal's exception may have interrupted pyzmq while it created or closed a socket. That socket is then open but
+    unknown to the context, whose termination would wait for it forever.
+    """
+    if isinstance(sys.exception(), KeyboardInterrupt | Terminated):
+        _left_open.append(context)
+    else:
+        context.destroy()
+
+
 def raise_file_limit() -> int:
     """Raise this process's soft limit of open files to its hard limit, and return that. An attacker can open thousands
     of connections before the rate limit takes effect.
@@ -145,9 +158,9 @@ def raise_file_limit() -> int:
 
 
 def dealer(context: Context, endpoint: Endpoint, keys: KeyPair, traffic: Traffic = CONTROL) -> Socket:
-    """Create a primary's socket, and start to connect. Only the calling thread may use it.
+    """Create a primary's ZeroMQ DEALER socket, and start to connect it to a secondary. Only this thread may use it.
 
-    With several addresses, consecutive messages take the established connections in turn, and may be reordered.
+    If `endpoint` has several addresses, messages are sent round-robin over their connections, and may be reordered.
     """
     socket = context.socket(zmq.DEALER)
     _connect(socket, endpoint, keys, traffic)
