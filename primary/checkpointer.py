@@ -74,7 +74,7 @@ class Checkpointer:
         epochs: EpochAllocator,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`disks` is None if the guest has no replicated disks."""
+        """Prepare to capture `domain` through `memory` and `disks`, which is None if it has no replicated disks."""
         self._domain = domain
         self._memory = memory
         self._disks = disks
@@ -124,7 +124,7 @@ class Checkpointer:
         failpoints.point("primary.before-pause")
         output = self._domain.output
         disks = [self._disks.table] if self._disks else []
-        tables = [table] if step.close_output and (table := output.table) is not None else []
+        tables = [] if (table := output.table) is None else [table]
         starts_buffering = bool(tables) and not step.buffering
         # Even if `step.buffering`: it may be an assumption (assume_replicated()) that the state file does not reflect.
         if tables:
@@ -257,7 +257,7 @@ class Checkpointer:
         return e.Staged(arena, 0, writes=writes, to_copy=self._count_resync(), sync_waits=sync_waits)
 
     def _count_resync(self) -> int:
-        """Return the bytes that the disk resync has left. Once holes are excluded, record that as sync progress."""
+        """Return the bytes that the disk resync has left. Record them as sync progress, once its size is known."""
         to_copy = self.to_copy
         if not (self._disks and self._disks.finds_holes):
             self.sync.resynced(to_copy, self._clock())
@@ -291,7 +291,7 @@ class Checkpointer:
         return e.VolumeFailed(problem) if problem else None
 
     def guest_ended(self, reason: EndReason) -> e.GuestEnded:
-        """Return the event for a guest that has ended."""
+        """Return the GuestEnded event for `reason`, which also shows whether the guest's volumes have I/O in flight."""
         return e.GuestEnded(reason, storage_waiting=self._disks is not None and self._disks.is_busy())
 
     # ------------------------------------------------------------ staged parts
@@ -302,12 +302,14 @@ class Checkpointer:
         return self._disks.to_copy if self._disks else 0
 
     def part(self, arena: int) -> Sequence[Frame]:
-        """Return the memory and the disk writes of the part in `arena`."""
+        """Return the frames to send for the part in `arena`: those of its memory pages, and then of its disk writes."""
         memory = self._memory.part(arena)
         return [*memory, *self._disks.frames(arena)] if self._disks else memory
 
     def retain(self, arena: int) -> None:
-        """Free the arena of an acked pre-copy part. Its dirty bits are kept until the epoch is acked."""
+        """Free the arena of an acked pre-copy part, and retain the part's dirty bits until its epoch is acked. If that
+        epoch is discarded, the pages must be sent again.
+        """
         self._memory.dirty.retain(arena)
         if self._disks:
             self._disks.release(arena)
@@ -355,7 +357,7 @@ class Checkpointer:
         return io_stall.is_waiting(self._suspend_progress.observe(written, self._clock() / 1e9, busy=busy))
 
     def maintain(self) -> None:
-        """Resume a guest that has suspended late, and update its memory mappings. Raises DirtyLogLostError."""
+        """Resume the guest if it suspended after a timeout, and unmap ballooned-out pages. Raises DirtyLogLostError."""
         try:
             self._memory.maintain()
         except DirtyLogLostError:

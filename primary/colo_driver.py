@@ -86,7 +86,7 @@ class ColoDriver:
         loop: EpochLoop,
         clock: Clock,
     ) -> None:
-        """The state machine `machine` is only read. Events reach it through `loop`."""
+        """Prepare to run COLO for one engine. This only reads `machine`, and passes events to it through `loop`."""
         self._machine = machine
         self._output = output
         self._control = control
@@ -131,7 +131,7 @@ class ColoDriver:
                 self._feed.checkpoint(epoch, event.closed)
 
     def released(self, closed: int) -> None:
-        """Record that an ack has released all output epochs up to `closed`."""
+        """Notify the packet feed's thread that a checkpoint's ack has released the output epochs up to `closed`."""
         if self._feed is not None:
             self._feed.acked(closed)
 
@@ -158,7 +158,7 @@ class ColoDriver:
     def on_output_read(self, waited_ns: int) -> None:
         """Request a checkpoint if the oldest frame in the output buffer, which has waited for `waited_ns`, is late.
 
-        The feed thread normally detects late frames, but it cannot time a frame whose record was lost.
+        The packet feed's thread normally detects late frames, but not one that is missing from the feed.
         """
         now = self._clock()
         if self._policy.active and now >= self._policy.late_at(now - waited_ns) and not self._machine.in_flight:
@@ -180,8 +180,7 @@ class ColoDriver:
             self._parameters = parameters
             policy.reconfigure(parameters.interval.ns, parameters.max_output_delay_ns, now)
         if enabled:
-            output_depth = 0 if self._output.table is None else self._output.depth
-            policy.tick(colo_obstacle(self._machine, output_depth), now, self._machine.scheduler.share)
+            policy.tick(colo_obstacle(self._machine), now, self._machine.scheduler.share)
         else:
             policy.disable(now)
         self._in_use = enabled or policy.vm_lost or not policy.has_left

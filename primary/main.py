@@ -28,7 +28,7 @@ from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError, Owners
 from checkpointd.hypervisor.base import Domain, DomainInfo, EndReason, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
-from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
+from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield, NextAction
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.reload import Reloader
 from checkpointd.primary.switchover_client import retain_memory
@@ -94,7 +94,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
         stack.callback(_keep_shutdown_actions, hypervisor, records, info.uuid)
         context = new_context()
         stack.callback(context.term)
-        unprotected = None
+        unprotected = failed_yield = None
         while True:
             arbiter = owner_arbiter(first.arbiter, first.term, reloader.current.options.effective_fence_delay)
             record = EngineRecord(records, info, arbiter)
@@ -109,6 +109,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                     stop=stop,
                     on_progress=on_progress,
                     unprotected=unprotected,
+                    failed_yield=failed_yield,
                 )
             except CheckpointdError as error:
                 failure.store_exit(options.run_dir, info.uuid, problem_of(error))
@@ -116,6 +117,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
             if status.exit_code:  # without the hint, which is for a pair
                 failure.store_exit(options.run_dir, info.uuid, replace(status.reason, hint=""))
             action, unprotected = status.next_action(stop_requested=stop.requested), status.unprotected
+            failed_yield = status.failed_yield
             if action is NextAction.RESIZE:
                 log.info("Protection is paused to resize the guest's disks.")
             else:
@@ -171,10 +173,11 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
 
 @contextmanager
 def _reporting_state_error(options: PrimaryOptions, uuid: str) -> Iterator[None]:
-    """Store a StateError from the block in the run directory, and re-raise it.
+    """Re-raise a StateError from the `with` block, after storing it in the run directory for the supervisor.
 
-    The supervisor of a dead engine then reports the guest as stranded. Other errors are not stored, because a guest
-    could cause them. Nothing is stored with an --unsafe option, because the replica may lack confirmed writes.
+    If the engine is dead, the supervisor then reports the guest as stranded, for a failover. Other errors are not
+    stored, as a guest could cause them. Nothing is stored with --unsafe-disk or --unsafe-output, as the replica may
+    be missing confirmed writes.
     """
     try:
         yield
@@ -197,7 +200,7 @@ def _unblock_output(hypervisor: Hypervisor, info: DomainInfo, *, engine_follows:
 
 
 def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:
-    """Grow a Xen guest's disks, and return its new description. After an error, a disk keeps its old size."""
+    """Grow a Xen guest's disks to their volumes' sizes, and return its new description. A failure is only logged."""
     from checkpointd.devices.block.capture import resize
 
     try:
@@ -335,10 +338,12 @@ def _protect(
     stop: StopRequest,
     on_progress: Callable[[int, int], None] | None,
     unprotected: Problem | None,
+    failed_yield: FailedYield | None = None,
 ) -> ExitStatus:
     """Attach to the domain, run one engine until it stops, and return its result.
 
-    `unprotected`: why the guest is known to have no replica; None: one may exist.
+    `unprotected`: why the guest is known to have no replica; None: one may exist. `failed_yield`: as in the previous
+    engine's ExitStatus.
     """
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.primary.peer import SecondaryLinks
@@ -406,6 +411,7 @@ def _protect(
             clock=Clock(),
             replicated=replicated,
             unprotected=unprotected,
+            failed_yield=failed_yield,
         )
         key_check = Poller("keys", partial(_check_key, trust, endpoint, service))
         key_check.start()

@@ -22,7 +22,7 @@ from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.ha.handovers import HandoverFile, StoredHandover
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.position import PositionWriter, store_position
+from checkpointd.ha.position import PositionWriter, load_position, store_position
 from checkpointd.ha.schema import Host
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
@@ -39,7 +39,7 @@ from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.learner_sender import EngineLearner
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems, translation
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
 from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.sizing import Sizing, budget_of
@@ -104,7 +104,7 @@ def _probe_seconds(options: PrimaryOptions) -> float:
 
 
 def stats_interval(options: PrimaryOptions) -> float:
-    """Return the seconds between two readings of the output buffer."""
+    """Return the seconds between two readings of the output buffer's statistics."""
     if not options.max_output_delay:
         return STATS_INTERVAL
     return min(STATS_INTERVAL, options.max_output_delay / READINGS_MIN / 1e9)
@@ -134,10 +134,12 @@ class PrimaryService:
         clock: Clock,
         replicated: bool,
         unprotected: Problem | None = None,
+        failed_yield: FailedYield | None = None,
     ) -> None:
         """Create all parts of the engine. `stored`: the content of `record`, once it names this domain and secondary.
 
         `replicated`: an earlier engine may have left a replica. `unprotected`: why the guest is known to have none.
+        `failed_yield`: the previous engine's last failed switchover or yield, whose backoff continues.
         """
         self._clock = clock
         self._options = options = configuration.options
@@ -190,7 +192,8 @@ class PrimaryService:
             disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
             if stored.standby_may_boot:
                 store = partial(store_position, record.store.host_dir, stored.uuid)
-                self._position = PositionWriter(stored.term, store, thread.submit)
+                position = load_position(record.store.host_dir, stored)
+                self._position = PositionWriter(stored.term, store, thread.submit, position)
                 if not domain.output.stats().buffering:
                     self._position.unbuffered(epochs.first)
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
@@ -209,6 +212,7 @@ class PrimaryService:
             term=stored.term,
             handed_over=e.SendHandover(handover.epoch, handover.fault) if handover else None,
             last_yield=stored.yield_since_boot(boot_id()),
+            failed_yield=failed_yield,
         )
         metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
@@ -313,7 +317,7 @@ class PrimaryService:
 
     def switchover(self, urgent: bool = False) -> None:
         """Start to move the guest to the secondary's host, unless that is in progress. status() shows the progress.
-        Raises OwnershipError if the guest is not protected.
+        `urgent`: move it even to a slow secondary. Raises OwnershipError if the guest is not protected.
         """
         status = self._reporter.snapshot.status
         if status.switching:
@@ -408,7 +412,7 @@ class PrimaryService:
     def _watchdog_timeout(self) -> float:
         """Return the seconds without progress after which the watchdog treats the epoch loop as stuck.
 
-        They include --suspend-timeout, and outside a pause also --stall-timeout and one heartbeat.
+        The result includes --suspend-timeout, and outside a pause also --stall-timeout and one heartbeat.
         """
         options = self._options
         extra = PAUSE_LIMIT if self._checkpointer.pausing else (options.stall_timeout + options.heartbeat) / 1e9
@@ -723,7 +727,7 @@ class PrimaryService:
         self._stats.unplugged()
 
     def _unless_ended(self, action: Callable[[], None]) -> None:
-        """Call `action` on the guest or its output. Ignore its error if the guest has ended: its host may be gone."""
+        """Call `action`, and ignore its CheckpointdError if the guest has ended, which makes such calls fail."""
         try:
             action()
         except CheckpointdError as error:
@@ -737,7 +741,7 @@ class PrimaryService:
     def _deliver(self, message: messages.Message) -> None:
         """Queue a message from the secondary for the epoch loop, with the session in which it has arrived.
 
-        Runs on the control link's thread, which stays in the old session until it has sent the new HELLO.
+        The loop drops messages of an earlier session. Runs on the control link's thread.
         """
         if isinstance(message, messages.HeartbeatAck):
             self._stats.has_committed(message.committed_epoch, message.commit_ns)

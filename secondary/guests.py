@@ -59,7 +59,7 @@ ESSENTIAL_FIELDS = ("uuid", "domain", "state", "since", "term", "committed_epoch
 
 
 class GuestTable:
-    """Creates, quarantines and closes the drivers. Only for the server thread, unless a method is thread-safe."""
+    """Creates, quarantines and closes each guest's driver. Server thread only, unless a method is thread-safe."""
 
     def __init__(self, host: Host, metrics: SecondaryMetrics, on_change: Callable[[StateChange], None]) -> None:
         self._host = host
@@ -121,7 +121,9 @@ class GuestTable:
         return None
 
     def admit(self, record: Ownership) -> GuestDriver:
-        """Create and return a guest's driver. At MAX_DOMAINS, first close obsolete ones. Raises CheckpointdError."""
+        """Create and return a guest's driver. If there are MAX_DOMAINS drivers, first close those that are no longer
+        needed, and raise CheckpointdError if that frees no space.
+        """
         if len(self.drivers) >= MAX_DOMAINS:
             self.each(lambda driver: self._remove_driver(driver) if driver.is_obsolete else None)
         if len(self.drivers) >= MAX_DOMAINS:
@@ -202,7 +204,12 @@ class GuestTable:
 
         def may_exit(driver: GuestDriver) -> bool:
             exposed = any(each is not driver and machine == driver.primary_machine for each, machine in at_risk)
-            return driver.may_exit(may_request=not exposed)
+            allowed = driver.may_exit(may_request=not exposed)
+            if not allowed and driver.state is SecondaryState.INVALIDATED:
+                # A new term ends the wait for the primary. The agent reports one only if there is a replica to drop.
+                with suppress(StateError):
+                    self.follow(self._records.load(driver.uuid))
+            return allowed
 
         return all(self.each(may_exit)) and not any(each.may_have_replica for each in self.quarantined.values())
 
@@ -288,7 +295,7 @@ class GuestTable:
         )
 
     def report_change(self, change: StateChange) -> None:
-        """Wake the agent, and notify the daemon of a guest's state change. The new status must be published already."""
+        """Wake the agent, and notify the daemon of a guest's state change. Call publish() for that guest first."""
         wake_agent(self._options.run_dir)
         self._on_change(change)
 

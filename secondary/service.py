@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, assert_never
@@ -21,11 +21,12 @@ from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.daemon.sync_queue import SyncQueue
+from checkpointd.devices.block import io_stall
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.fencing.base import Fence
-from checkpointd.ha.handovers import HandoverFile
-from checkpointd.ha.ownership import Lineage, Ownership
+from checkpointd.ha.handovers import HandoverFile, superseded_domain
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of, may_become_up_to_date
@@ -39,6 +40,7 @@ from checkpointd.secondary.colo.time_shares import TimeShares
 from checkpointd.secondary.commands import CommandHandler
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.drill.driver import DrillDriver
+from checkpointd.secondary.guest import boot_request
 from checkpointd.secondary.guest.admission import AdmissionError, LocalDomains, refusal_code, refuse_clone
 from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.event_queue import EventQueue
@@ -101,7 +103,7 @@ class VolumesProbed:
 
 @dataclass(frozen=True, slots=True)
 class RequestDone:
-    """The reply to a request outside any session is ready."""
+    """An event for the server thread: the reply to a CHECK_REQUEST or START_REQUEST is ready to be sent to `peer`."""
 
     guest: str  # its UUID
     peer: Peer
@@ -144,7 +146,7 @@ class SecondaryService:
         self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses, self.retentions.sizes)
         self._agent = AgentContact(clock)
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
-        self._start_checks: list[tuple[str, JobThread]] = []  # each with its guest's UUID
+        self._start_checks: list[tuple[str, JobThread, int]] = []  # each with its guest's UUID and its start time
         self._preflight = JobThread("preflight")
         self._stopping = False
         self._stop_requested_ns = 0
@@ -357,7 +359,9 @@ class SecondaryService:
         return next((each for each in self._guests.quarantined.values() if each.owns(peer, header)), None)
 
     def _on_check_request(self, peer: Peer, header: Header, check: messages.CheckRequest) -> None:
-        """Answer `checkpointd check` from another thread, which may hang. Requests are dropped meanwhile."""
+        """Start a thread that runs the tests for `checkpointd check` and replies. They may hang, and further check
+        requests are dropped while that thread runs.
+        """
         driver = self._guests.drivers.get(check.info.uuid)
         guest_here = self._runs_other_domain(check.info.uuid, identity_of(check.info)) is not False
         facts = driver.replica_facts(identity_of(check.info)) if driver else ReplicaFacts()
@@ -366,22 +370,28 @@ class SecondaryService:
         self._preflight.start(partial(self._check, peer, header, check, facts, guest_here=guest_here))
 
     def _on_start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
-        """Answer the start gate of the guest's other host. Another thread reads the volumes, which may hang."""
+        """Answer START_REQUEST, with which the start gate of a guest's other host asks whether it may boot the guest.
+        If the answer depends on this host's volumes, another thread reads them, because they may hang.
+        """
         uuid, driver = request.uuid, self._guests.drivers.get(request.uuid)
-        if driver and (session := driver.session) and session[0].key == peer.key and proves_reboot(request, session[1]):
+        if driver and proves_reboot(request, peer, driver.session):
             driver.handle(ev.PeerRebooted())
         if request.content is None:
             self._answer_start(peer, header, request, ())
             return
         disks = driver.replica_facts(request.domain).disks if driver else None
         self._start_checks = [each for each in self._start_checks if each[1].running]
-        if sum(guest == uuid for guest, _ in self._start_checks) < MAX_START_CHECKS:
-            self._start_checks.append((uuid, call := JobThread("start-check")))
+        ages_ns = [self._clock() - since_ns for guest, _, since_ns in self._start_checks if guest == uuid]
+        if (disks and disks.stall) or max(ages_ns, default=0) >= io_stall.LIMIT * 1e9:
+            self._answer_start(peer, header, request, None)
+        elif len(ages_ns) < MAX_START_CHECKS:
+            self._start_checks.append((uuid, call := JobThread("start-check"), self._clock()))
             call.start(partial(self._probe_volumes, peer, header, request, disks))
 
     def _answer_start(
-        self, peer: Peer, header: Header, request: messages.StartRequest, volumes: Sequence[VolumeProbe]
+        self, peer: Peer, header: Header, request: messages.StartRequest, volumes: Sequence[VolumeProbe] | None
     ) -> None:
+        """Reply to a start gate. `volumes` None: they cannot be read, because their storage hangs."""
         respond = partial(self._server.send, peer, session=header.session, term=header.term)
         running = self._runs_other_domain(request.uuid, request.domain, ignored=self._domain_handed_to(request))
         try:
@@ -390,17 +400,26 @@ class SecondaryService:
             log.error("%s: Objecting to a start of the guest on its other host. %s", request.uuid, error)
             respond(messages.StartReply(start_rules.unreadable_record(request.uuid, request.arbiter)))
             return
-        source = Lineage(request.generations, request.domain, request.disks)
-        comparison = containment.compare(record, volumes, source, request.content or {})
+        if volumes is None and not (volumes := boot_request.unread_volumes(record)):
+            return  # the record describes no volume, so it is no evidence
         driver = self._guests.follow(record)
+        if driver and not running:
+            rebooted = proves_reboot(request, peer, driver.session)
+            if early := boot_request.reply_in_takeover(
+                driver.machine, driver.handle, record, request, volumes, rebooted=rebooted
+            ):
+                respond(early)
+                return
+        never_ran = driver is not None and driver.machine.has_relinquished
         refusal = start_rules.objection(
             record,
-            comparison,
+            boot_request.compare(record, volumes, request, never_ran=never_ran),
             running=running is not False,
             replica=driver.may_promote if driver else self._guests.has_quarantined_replica(request.uuid),
             arbiter=request.arbiter,
             term=request.adopted_term,
         )
+        refusal = refusal or boot_request.sync_relinquish(self._records, record, request)
         if driver and refusal is None:
             driver.handle(ev.BootPermitted(Sender(request.arbiter, peer.key.decode(), request.adopted_term)))
         if refusal is None and (driver.machine.up_to_date.may_be_set if driver else self._may_be_up_to_date(record)):
@@ -414,15 +433,12 @@ class SecondaryService:
             respond(reply)
 
     def _domain_handed_to(self, request: messages.StartRequest) -> str:
-        """Return the identity_of() the domain from which the sender has taken the guest over in a switchover, or "".
-
-        That domain stays paused until the guest runs on the sender's host, so it must not prevent a boot there.
-        """
-        with suppress(StateError):
+        """Return the identity_of() the domain from which the sender has taken the guest over in a switchover, or ""."""
+        try:
             handover = HandoverFile(self._records, self._options.run_dir, request.uuid).load()
-            if handover and handover.applies_to(self._records.load(request.uuid)):
-                return handover.domain if handover.is_superseded_by(request.generations) else ""
-        return ""
+            return superseded_domain(handover, self._records.load(request.uuid), request.generations)
+        except StateError:
+            return ""
 
     def _may_be_up_to_date(self, record: Ownership) -> bool:
         """Return whether a guest without a driver has the up-to-date flag, or may still get it because it is
@@ -432,8 +448,8 @@ class SecondaryService:
         return record.up_to_date or (is_quarantined and may_become_up_to_date(record))
 
     def _on_handover(self, peer: Peer, header: Header, handover: messages.Handover) -> None:
-        """Answer a HANDOVER from the guest's driver, or else from its ownership record. If neither has a reply, the
-        primary keeps its guest paused and repeats the message.
+        """Answer a primary's HANDOVER: through the guest's driver, or else from the guest's ownership record. If
+        neither yields a reply, the primary keeps its guest paused and repeats the message.
         """
         uuid = handover.uuid
         driver = self._guests.drivers.get(uuid)

@@ -94,6 +94,7 @@ class VolumeProbe:
     identity: str  # "": it does not exist
     blank: bool = False  # it has no data to lose
     evidence: VolumeEvidence = NO_EVIDENCE
+    unreadable: bool = False  # it is absent, fails or hangs; determined only for the other host's boot
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,12 +31,23 @@ class FailoverLog:
 
     FENCING is on stable storage before the old guest is fenced. If it cannot be written, nothing is fenced. Each later
     phase is written after it is reached and before the next step. If that write fails, the failover continues: a record
-    that is one phase behind only makes the next process more cautious. The exception is FINISHED, in a cluster or after
-    a handover. Until that phase is stored, the guest can be given back to its former owner, so it must not run here.
+    that is one phase behind only makes the next process more cautious. The exception is FINISHED, the point of no
+    return. Until that phase is stored, the guest can be given back to its former owner, so it must not run here.
     """
 
     def __init__(self, records: OwnershipStore) -> None:
         self.records = records
+        self._relinquished: set[str] = set()  # UUIDs; see forbid_start()
+
+    def forbid_start(self, uuid: str) -> None:
+        """Treat a guest's failover as cancelled until allow_start(). Call this before a relinquish removes the
+        cancelled FailoverRecord, because a start that hangs may continue afterwards. Thread-safe.
+        """
+        self._relinquished.add(uuid)
+
+    def allow_start(self, uuid: str) -> None:
+        """Undo forbid_start(). Call this once every start that had begun by then has ended."""
+        self._relinquished.discard(uuid)
 
     def unfinished(self) -> list[FailoverRecord]:
         """Return the failovers that earlier processes did not finish. Unreadable records are skipped."""
@@ -63,7 +74,8 @@ class FailoverLog:
 
         def advanced(record: Ownership) -> Ownership:
             obsolete = record.arbiter is ArbiterKind.CLUSTER and not (record.failover and record.failover.is_of(record))
-            if record.is_promotion_cancelled or obsolete or (record.failover and record.failover.booted):
+            cancelled = record.is_promotion_cancelled or uuid in self._relinquished
+            if cancelled or obsolete or (record.failover and record.failover.booted):
                 if finishing:
                     raise OwnershipError(f"The failover of {record.display_name} was cancelled. It is not started.")
                 return record
@@ -72,7 +84,7 @@ class FailoverLog:
         try:
             self.records.update(uuid, advanced)
         except StateError as error:
-            if finishing and _may_relinquish(self.records.load(uuid)):
+            if finishing and (uuid in self._relinquished or _may_relinquish(self.records.load(uuid))):
                 raise
             log.error("%s: Cannot store the failover phase %s. The failover continues. %s", uuid, phase, error)
 
@@ -81,7 +93,9 @@ class FailoverLog:
         self.advance(uuid, FailoverPhase.SEALED, domid=domid)
 
     def finish(self, uuid: str) -> None:
-        """Store that a failover may let the guest run. Raises StateError and OwnershipError; it must not run then."""
+        """Store the failover phase FINISHED, which records that the guest may have run here. Call this before the guest
+        runs. Raises StateError and OwnershipError; the guest must not run then.
+        """
         self.advance(uuid, FailoverPhase.FINISHED)
 
     def revert(self, uuid: str) -> None:
@@ -103,8 +117,8 @@ class FailoverLog:
 
 
 def _may_relinquish(record: Ownership) -> bool:
-    """Return whether an unfinished failover may return the guest to its former owner: in a cluster or a switchover."""
-    return record.arbiter is ArbiterKind.CLUSTER or (record.failover is not None and record.failover.handover)
+    """Return whether `record` may yet let the guest return to its former owner, after a restart or a power failure."""
+    return record.arbiter is ArbiterKind.CLUSTER or record.failover is not None
 
 
 def fence_summary(failover: FailoverRecord) -> str:
@@ -139,7 +153,9 @@ def booted_meanwhile(name: str) -> Problem:
 
 
 def lost(failover: FailoverRecord) -> Problem:
-    """Describe a failover whose term is stored but whose epoch is lost, so that the guest runs on neither host."""
+    """Return the problem of a failover that has made this host the owner, but whose replica of the memory was then lost
+    to a crash of the secondary or a reboot. The guest runs on neither host.
+    """
     cause = "the secondary died" if is_this_boot(failover.boot_id) else "this host was rebooted"
     return Problem(
         "failover-epoch-lost",

@@ -35,11 +35,17 @@ class StoredHandover:
         """
         return (self.domain, self.generations) == (record.domain, record.generations)
 
-    def is_superseded_by(self, generations: tuple[str, ...]) -> bool:
-        """Return whether the copy with these `generations` has taken the guest over. A host that relinquishes the guest
-        restores the handover's generations, so this is false for its copy.
-        """
-        return bool(self.generations) and self.generations[-1] in generations[:-1]
+
+def superseded_domain(handover: StoredHandover | None, record: Ownership, generations: tuple[str, ...]) -> str:
+    """Return the identity of the paused domain that this host has handed over, if the other host's copy has since taken
+    the guest over from it; otherwise "". Such a domain is obsolete, and must not prevent a boot on the other host.
+
+    `handover` and `record` are this host's, and `generations` are the other copy's. A host that has relinquished the
+    guest has the handover's generations again, so the result is then "".
+    """
+    if handover is None or not handover.applies_to(record) or not handover.generations:
+        return ""
+    return handover.domain if handover.generations[-1] in generations[:-1] else ""
 
 
 class HandoverFile:
@@ -58,7 +64,7 @@ class HandoverFile:
             raise self._error(error) from error
 
     def pending(self, record: Ownership) -> StoredHandover | None:
-        """Return the handover if it applies to the guest's current record."""
+        """Return the stored handover if it still binds this host, because `record` has its domain and generations."""
         handover = self.load()
         return handover if handover and handover.applies_to(record) else None
 

@@ -24,18 +24,21 @@ INTERVAL: Final = SECOND  # ns between two writes; each flushes the state direct
 
 
 def store_position(host_dir: Path, uuid: str, position: EpochId) -> bool:
-    """Replace a guest's position durably. Return False after an I/O error, which only the fitness probe reports."""
+    """Replace a guest's position durably. Return False after an I/O error, which is not logged or raised."""
     return _mark(host_dir, uuid).write(str(position.term), position.number, durable=True)
 
 
 def load_position(host_dir: Path, record: Ownership) -> EpochId | None:
-    """Return the position of this host's copy; None: it has none."""
+    """Read the stored position of the guest of `record`. None: there is none that applies to this host's copy."""
     term, number = _mark(host_dir, record.uuid).last()
     return position_of(record, EpochId(int(term), number)) if term.isdecimal() else None
 
 
 def position_of(record: Ownership, stored: EpochId) -> EpochId | None:
-    """Return the position `stored`; None if this host's copy was since discarded or replaced by the standby's. Pure."""
+    """Return the position `stored` if it still applies to this host's copy, as `record` describes it. Pure.
+
+    Returns None if that copy was since discarded, or replaced by the standby's.
+    """
     is_own = any(each.content is VolumeContent.GUEST for each in record.volumes)
     is_replaced = any(each.term == stored.term for each in boots_from_disks(record.generations))
     return stored if is_own and not is_replaced else None
@@ -49,13 +52,19 @@ class PositionWriter:
     """Stores the owner's position as it advances during one term. Not thread-safe. Times are nanoseconds."""
 
     def __init__(
-        self, term: int, store: Callable[[EpochId], bool], run: Callable[[Callable[[], None]], object]
+        self,
+        term: int,
+        store: Callable[[EpochId], bool],
+        run: Callable[[Callable[[], None]], object],
+        stored: EpochId | None = None,
     ) -> None:
         """`store` writes a position, and returns whether it has succeeded. It waits for storage, so `run` must execute
-        calls in order on another thread.
+        calls in order on another thread. `stored`: an earlier engine's position, which synced() never lowers.
         """
         self._term, self._store, self._run = term, store, run
-        self._epoch = self._due = 0
+        # One less, so that the same position is written again: the earlier write may not be durable.
+        self._epoch = max(stored.number - 1, 0) if stored and stored.term == term else 0
+        self._due = 0
         self._has_failed = False  # the last write; set only on the thread of `run`
 
     def synced(self, epoch: int, now: int) -> None:

@@ -154,7 +154,9 @@ def second_domain(uuid: str, domid: int | None) -> OwnershipError:
 
 
 def _is_lost(record: Ownership, disks: Mapping[str, Path]) -> bool:
-    """Return whether the guest's record was removed or restored. A volume's label shows that a record has existed."""
+    """Return whether the guest's ownership record was lost: `record` marks its copy as unknown, or is empty although
+    one of the volumes `disks` is labelled with the guest's UUID.
+    """
     if record.copy is Copy.UNKNOWN:
         return True
     return not (record.term or record.volumes) and record.uuid in map(volumes.label_of, disks.values())
@@ -226,7 +228,7 @@ def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
 def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -> Ownership:
     """Return `record` updated with the domain `info`, which already runs here on the volumes `disks`.
 
-    That domain is unrecorded if a failover has started it, or if the record is new or was lost. A domain that the
+    Such a domain is not recorded if a failover has started it, or if the record is new or was lost. A domain that the
     start gate would have refused begins an unrelated history, so that it can overwrite no other host's copy.
     """
     start = StartAttempt(identity_of(info), disks)
@@ -288,7 +290,7 @@ def _query_link(
     from checkpointd.wire import one_shot_client
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import StartReply, StartRequest
-    from checkpointd.wire.sockets import Endpoint, new_context
+    from checkpointd.wire.sockets import Endpoint, close_context, new_context
 
     paths = {disk: Path(path) for disk, path in record.paths.items()} | dict(disks)
     context = new_context()
@@ -318,7 +320,7 @@ def _query_link(
     except (CheckpointdError, ValueError) as error:
         return _unreachable(f"The query to {peer.host} has failed ({error}).")
     finally:
-        context.destroy()  # term() would wait forever for a socket that SIGINT has left open
+        close_context(context)
 
 
 def read_content(
@@ -377,8 +379,8 @@ def probe_paths(disks: Mapping[str, Path]) -> list[VolumeProbe]:
 
 
 def probe_open(record: Ownership, disks: Mapping[str, OpenVolume]) -> list[VolumeProbe]:
-    """Return the identity of each open volume of a running guest. They are not read, and count as intact: the
-    start gate or the secondary has verified it before it was opened.
+    """Return a VolumeProbe with the identity of each open volume of a running guest. The volumes are not read, and
+    count as intact, because the start gate or the secondary has verified each before it was opened.
     """
     found = []
     for disk, volume in disks.items():
@@ -460,10 +462,10 @@ def owners_of(records: OwnershipStore, identity: str) -> list[Ownership]:
 
 
 def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) -> None:
-    """Remove a volume from the ownership records of guests other than `uuid`. Raises VolumeError if its guest may not
-    start from it on this host, because the data may then be stale.
+    """Remove a volume from the ownership records of guests other than `uuid`. Raises VolumeError if such a guest may
+    not start from the volume on this host, because the data may then be stale.
 
-    A guest whose configuration has no `uuid` gets a new one at each start, so its volumes are recorded under the last.
+    This is needed for a guest whose configuration has no `uuid`, because it gets a new UUID at each start.
     """
 
     def without(other: Ownership) -> Ownership:

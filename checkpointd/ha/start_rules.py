@@ -42,6 +42,7 @@ class RefusalCode:
 
 # Replies that are no evidence for or against a start. This host's own record then has to rule a failover out.
 INCONCLUSIVE: Final = (RefusalCode.PEER_UNREACHABLE, RefusalCode.PEER_UNVERIFIED)
+_REPLICA_MAY_BE_STALE: Final = "If the guest stopped unprotected, the replica may be missing confirmed writes."
 
 
 def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
@@ -57,9 +58,8 @@ def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
 
 
 def displaced_disks(record: Ownership, probe: VolumeProbe) -> list[str]:
-    """Return the removed disks whose place this volume would take without being their newest, intact volume.
-
-    The guest may use the volume only after an operator has accepted it.
+    """Return the disks that were removed from the guest, and that the volume `probe` would bring back although it is
+    not their newest, intact volume. The guest may use such a volume only after an operator has accepted it.
     """
     if integrity_of(record, probe) is Integrity.INTACT:
         return []
@@ -157,18 +157,26 @@ def _not_current(record: Ownership) -> Problem:
             f"This host is the secondary of {guest}, so the guest is not started.",
             f"If its primary is lost, run {failover}.",
         )
+    hint = f"Start it on its owner, or run {standalone} to start it from the disks here."
+    if record.replicas:
+        hint = f"Start it on its owner. If that host cannot start it, run {failover} here. {_REPLICA_MAY_BE_STALE}"
     return Problem(
         RefusalCode.NOT_OWNER,
         f"{record.peer.host if record.peer else 'Another host'} owns {guest}, so the disks here may be stale. The "
         "guest is not started.",
-        f"Start it on its owner, or run {failover if record.replicas else standalone} to start it from the disks here.",
+        hint,
     )
 
 
 def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
     if not record.term:
         return None  # never protected, so no other copy exists
-    guest = shlex.quote(record.display_name)
+    guest, if_lost = shlex.quote(record.display_name), ""
+    if record.arbiter is ArbiterKind.PAIR and record.peer and record.standby:
+        if_lost = (
+            f" If the data is lost, run `checkpointd failover {guest} --force` on {record.peer.host}. "
+            f"{_REPLICA_MAY_BE_STALE}"
+        )
     for probe in start.volumes:
         accept = f"`checkpointd disk accept {guest}{_volume_option(record, probe)}`"
         if refusal := removed_disk_refusal(record, probe):
@@ -179,20 +187,20 @@ def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
                     RefusalCode.VOLUME_CHANGED,
                     f"{probe.path} was replaced or modified while {guest} was not running, so it may be stale. The "
                     "guest is not started.",
-                    f"Put the right volume back, or run {accept} to use this one.",
+                    f"Put the right volume back, or run {accept} to use this one.{if_lost}",
                 )
             case Integrity.UNKNOWN:
                 return Problem(
                     RefusalCode.VOLUME_UNVERIFIED,
                     f"{probe.path} cannot be verified, because it is unreadable, or its change log is missing, damaged "
                     f"or restored. It may be stale, so {guest} is not started.",
-                    f"If it has the right data, run {accept}.",
+                    f"If it has the right data, run {accept}.{if_lost}",
                 )
     return None
 
 
 def _volume_option(record: Ownership, probe: VolumeProbe) -> str:
-    """Return the option that `disk accept` needs to cover this volume, after a space; "": it needs none."""
+    """Return the text " --volume DISK=PATH" for a suggested `disk accept` command; "" if `record` has that path."""
     is_default = record.paths.get(probe.disk) == probe.path
     return "" if is_default else f" --volume {shlex.quote(f'{probe.disk}={probe.path}')}"
 
@@ -333,8 +341,9 @@ def unreadable_record(guest: str, arbiter: ArbiterKind) -> Problem:
 def may_overwrite(
     record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison, *, created: bool
 ) -> Problem | None:
-    """Return why the secondary may not write a primary's data to these volumes; None: it may. `comparison`: of these
-    volumes with that primary's. `created`: the secondary creates such volumes itself, so they need no assignment.
+    """Return why the secondary may not write a primary's data to these volumes; None: it may. `comparison`: whether
+    that primary's disks contain these volumes' data. `created`: the secondary creates such volumes itself, so they need
+    no `disk assign`.
     """
     for probe in volumes:
         known = record.volume(probe.path)
@@ -350,7 +359,9 @@ def may_overwrite(
 
 
 def split_brain(name: str, reason: Reason, what: str) -> Problem:
-    """Return the refusal to replace `what`, the secondary's copy of a guest."""
+    """Return the split-brain refusal to overwrite the secondary's copy of the guest `name`. For the message, `what`
+    names that copy, such as by its path, and `reason` is the finding of the containment check.
+    """
     finding = "Split brain" if reason.verdict is Verdict.DIVERGED else "Split brain cannot be ruled out"
     return Problem(
         RefusalCode.SPLIT_BRAIN,

@@ -55,12 +55,11 @@ MAX_CHECKPOINT_SHARE: Final = 0.8
 SAMPLES: Final = 10  # in the means of recent values
 
 
-def colo_obstacle(machine: PrimaryMachine, output_depth: int) -> Problem | None:
-    """Return what prevents COLO at present, or None. `output_depth`: how many epochs the output buffer can separate."""
+def colo_obstacle(machine: PrimaryMachine) -> Problem | None:
+    """Return what prevents COLO at present, or None."""
     if machine.needs_last_checkpoint or machine.guest_stopped:
         return problems.SWITCHOVER
-    # A checkpoint that cannot close an output epoch would not cover all that the secondary VM matches.
-    if output_depth < machine.policy.arenas:
+    if not machine.policy.buffers_output:
         return problems.NO_OUTPUT
     if machine.state is not PrimaryState.PROTECTED:
         return problems.NOT_PROTECTED
@@ -93,11 +92,11 @@ class _Window:
 class ColoPolicy:
     """Decides when COLO is attempted, and when the guest falls back to Remus. Call tick() a few times a second.
 
-    After each call, the driver applies `attempt` and `active`.
+    After each call, the driver reads `attempt` (nonzero: a secondary VM should run) and `active` (COLO is in effect).
     """
 
     def __init__(self, interval_ns: int, max_output_delay_ns: int = 0) -> None:
-        """`interval_ns`: --interval, or else 100 ms. `max_output_delay_ns`: --max-output-delay; 0: unlimited."""
+        """Start with COLO stopped. The arguments are --interval (or else 100 ms), and --max-output-delay (0: none)."""
         self.reconfigure(interval_ns, max_output_delay_ns, 0)
         self._phase = ColoPhase.STOPPED
         self.reason: Problem | None = problems.NOT_PROTECTED  # why Remus is in effect
@@ -223,7 +222,9 @@ class ColoPolicy:
         return trigger
 
     def staged(self, epoch: int, now: int) -> int | None:
-        """Record a checkpoint. Return the ns since the previous one, or None unless COLO was in effect throughout."""
+        """Record the checkpoint of `epoch`. Return the ns since the previous one; None unless COLO ran all that
+        time.
+        """
         previous = self._staged_ns
         self._staged, self._staged_ns, self._grace_ns = epoch, now, self._max_grace_ns
         if not self.active:
@@ -237,7 +238,7 @@ class ColoPolicy:
         return now - previous
 
     def acked(self, epoch: int, ack_ns: int, now: int) -> None:
-        """Record the ack of an epoch, `ack_ns` after the start of its pause."""
+        """Record the ack of `epoch`. `ack_ns`, the time since its pause began, serves to estimate the cost of Remus."""
         self._acked = epoch
         if epoch > self._long_epoch:
             self._remus_acks.append(ack_ns)
@@ -291,7 +292,9 @@ class ColoPolicy:
             self._wait.divergences += 1
 
     def _remus_interval(self, share: float | None) -> int:
-        """Estimate the time between two checkpoints of Remus for a busy guest, from the duration of the last ones."""
+        """Estimate the ns between two checkpoints if the guest were busy under Remus, from the duration of recent Remus
+        checkpoints and from `share`, its part of --max-overhead. If `share` is None, return the fixed interval.
+        """
         if share is None or (checkpoint_ns := _mean(self._remus_acks)) is None:
             return self._interval_ns
         return min(self._interval_ns, max(checkpoint_ns + TURNAROUND_NS, round(checkpoint_ns / share)))

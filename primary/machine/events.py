@@ -171,8 +171,8 @@ class VolumeFailed:
 @dataclass(frozen=True, slots=True)
 class SuspendDelayed:
     """The guest has refused a suspend request, or has not served it in time. Result of Checkpoint: nothing is staged,
-    and all dirty pages stay dirty. The event recurs whenever the request's `state` changes. If the guest has suspended
-    late, the driver resumes it after executing the instructions for this event.
+    and all dirty pages stay dirty. While `state` is PENDING, another event follows once the guest has refused (RUNNING)
+    or suspended late (SUSPENDED). The driver then resumes it, after executing the instructions for that event.
     """
 
     state: SuspendState
@@ -196,7 +196,7 @@ class ColoChanged:
 
 @dataclass(frozen=True, slots=True)
 class ColoUseChanged:
-    """An attempt at COLO has begun, or both hosts are back in plain Remus (ColoPolicy.has_left)."""
+    """The primary has begun to set up COLO (`in_use`), or both hosts have left COLO and its epochs are all acked."""
 
     in_use: bool
 
@@ -252,7 +252,7 @@ class ReplicaRejected:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDropped:
-    """The secondary reports that it has dropped its replica, as for the space of a large epoch. The report recurs."""
+    """The secondary reports that it has dropped its replica, e.g. to make room for a large epoch. May be repeated."""
 
     epoch: int  # the last one that it had acknowledged in this session, or 0
 
@@ -500,7 +500,6 @@ class Checkpoint:
     epoch: int
     part: int
     _: KW_ONLY
-    close_output: bool  # close an output epoch. False: the buffer is at its limit of closed epochs
     buffering: bool = False  # output is already buffered
     timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout
     last: bool = False  # this is the last checkpoint of a switchover
@@ -614,7 +613,7 @@ class SendSwitchoverRequest:
 
 @dataclass(frozen=True, slots=True)
 class ResumeGuest:
-    """Resume the guest after SuspendGuest, or the last Checkpoint of a switchover. Idempotent."""
+    """Resume a guest that a throttle, or the last checkpoint of a switchover, has left suspended. Idempotent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -632,7 +631,7 @@ class SendHandover:
     """Ask the secondary to start the guest. Result: HandoverPending, HandoverCompleted or HandoverDeclined."""
 
     epoch: int
-    fault: Fault | None = None  # the cause of a yield
+    fault: Fault | None = None  # the cause of a yield, or a later fault of this host's storage
 
 
 @dataclass(frozen=True, slots=True)

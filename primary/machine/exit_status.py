@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass, replace
 from enum import Enum, auto
+from typing import NamedTuple
 
 from checkpointd.ha.owner.arbiter import FailedOver, LaterTerm, SwitchedOver
 from checkpointd.ha.ownership import Ownership
@@ -20,6 +21,14 @@ class NextAction(Enum):
     REATTACH = auto()  # protect the same domain with its new devices
     NEW_TERM = auto()  # protect the same domain in a later term
     AWAIT_REBOOT = auto()  # wait for the guest's next domain
+
+
+class FailedYield(NamedTuple):
+    """The cause and time of the last failed switchover or yield, and the backoff before the next yield."""
+
+    cause: Problem
+    at_ns: int
+    backoff_ns: int  # until the next yield
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +48,7 @@ class ExitStatus:
     resize: bool = False  # the engine was stopped in order to grow the guest's disks
     devices_changed: bool = False  # the engine was aborted because a device was attached or detached
     split_brain: Problem | None = None  # as described by the secondary
+    failed_yield: FailedYield | None = None  # for the engine of a later term, which continues the backoff
 
     def next_action(self, *, stop_requested: bool) -> NextAction:
         if isinstance(self.decision, FailedOver | SwitchedOver) or self.detached:

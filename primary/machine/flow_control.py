@@ -50,6 +50,8 @@ MIN_COUNT_STEP: Final = 0.125  # of the window; a backlog that stays just below 
 PEAK_HALF_LIFE_NS: Final = 2 * SECOND  # outlasts the gaps between bursts, such as those of a garbage collector
 CONVERGENCE: Final = 0.5  # the ceiling falls by this share of each part, so pre-copy sends at most twice the backlog
 MAX_CHECKPOINT_FILL: Final = 0.875  # of an arena; the final harvest adds the pages that backends have mapped
+MAX_LAST_PART: Final = 1.25  # of a sync's other parts; a throttled guest's backlog is slightly above the window
+BULK_SHARE: Final = 0.25  # of the backlog, at most, in an enlarged part, so that the last parts of a sync are small
 LIMIT_RUN_NS: Final = 250_000_000  # under --max-throttle, the run time that follows the longest suspension
 LATE_REPLY_NS: Final = 100_000_000  # a reply this long after a suspension may still be to a request that it has delayed
 STATUS_NS: Final = 2 * SECOND  # the period that the status describes: about 20 throttled epochs
@@ -72,6 +74,7 @@ class FlowControl:
         # The backlog, in bytes:
         self._memory = self._writes = 0
         self._ceiling: float | None = math.inf  # None: the window is the limit
+        self._converged_window = 0  # the window when pre-copy last ended
         self._thawed: int | None = 0  # see MAX_THAW_RATE; None: not counted yet in this run
         self._log_full = False  # see write_log_full()
         self._counted_ns = now
@@ -112,9 +115,9 @@ class FlowControl:
 
     @property
     def is_full(self) -> bool:
-        """Whether the backlog exceeds its limit, so that the guest must be checkpointed or throttled.
+        """Whether the guest's uncaptured writes (the backlog) are so many that it must be checkpointed or throttled.
 
-        Disk writes do not count during pre-copy, because each part takes all of them.
+        The limit is about one window. During pre-copy it is higher, falls with each part, and counts only memory.
         """
         # No limit is below the window, and that test is much cheaper.
         return self._log_full or (self._memory + self._writes > self.window.nbytes and self._room < 0)
@@ -125,8 +128,15 @@ class FlowControl:
         return self._memory > MAX_CHECKPOINT_FILL * self._policy.checkpoint_bytes
 
     @property
+    def has_converged_early(self) -> bool:
+        """Whether pre-copy has ended with too large a window, so that the dirty pages are too many for the checkpoint
+        that ends a sync. Pages beyond that window are a burst, which further pre-copy would not reduce.
+        """
+        return min(self._memory, self._converged_window) > MAX_LAST_PART * self.window.sync_part_bytes
+
+    @property
     def is_interrupted(self) -> bool:
-        """Whether flow control is interrupted: the guest is not throttled, and its backlog is not counted."""
+        """Whether flow control is off for now, as early in a sync: the guest is not throttled, whatever it writes."""
         return self._ceiling == math.inf
 
     @property
@@ -135,7 +145,9 @@ class FlowControl:
 
         Parts are kept small because a throttled guest stays suspended for about as long as a part takes.
         """
-        pages = max((self.window.sync_part_bytes if self.is_interrupted else self.window.nbytes) // PAGE_SIZE, 1)
+        window = self.window
+        in_sync = max(window.sync_part_bytes, min(window.bulk_part_bytes, round(BULK_SHARE * self._memory)))
+        pages = max((in_sync if self.is_interrupted else window.nbytes) // PAGE_SIZE, 1)
         return None if self.is_interrupted and pages >= self._policy.arena_pages else pages
 
     def waited(self, reply_ns: int, now: int) -> int:
@@ -189,22 +201,22 @@ class FlowControl:
 
     @property
     def due_at(self) -> int:
-        """The time from which an excessive backlog needs a checkpoint or a throttle. NEVER while the backlog is within
-        its limit, or the guest is suspended.
+        """The time from which the guest must be checkpointed or throttled because it has too many uncaptured writes.
+        NEVER if it has few enough, or is already suspended.
         """
         return self._run_until if self.is_full and not self.is_suspended else NEVER
 
     @property
     def suspend_at(self) -> int:
-        """The time from which the guest is throttled for its backlog, as --max-throttle allows, or NEVER."""
+        """The earliest time to throttle a guest that writes too fast. NEVER: no need, or --max-throttle is 0."""
         return max(self.due_at, self._allowed_from) if self._policy.max_throttle else NEVER
 
     def checkpoint_at(self, scheduled: int) -> int:
-        """Return the start time of the next checkpoint, given the time `scheduled` that the scheduler has chosen.
+        """Return the start time of the next checkpoint: the scheduler's time `scheduled`, adjusted for flow control.
 
-        The checkpoint starts earlier if the backlog exceeds its limit. It may start later just after a throttle, or
-        while a guest without clients has parts in flight. A throttled guest is checkpointed as soon as it is suspended.
-        The result is then NEVER until it is resumed, because the device model saves its state only when it stops.
+        It is earlier if the guest has too many uncaptured writes. It may be later just after a throttle, or while a
+        guest without clients has parts in flight. A throttled guest gets one checkpoint at once, and then the result is
+        NEVER until it is resumed, because the device model saves its state only when it stops.
         """
         if self._suspended_ns is not None:
             return self._suspended_ns if self._run_ns is None else NEVER
@@ -213,7 +225,7 @@ class FlowControl:
         return min(max(scheduled, self._scheduled_from), self.due_at)
 
     def must_suspend(self, now: int, *, can_checkpoint: bool) -> bool:
-        """Return whether to throttle the guest now, because its backlog is full.
+        """Return whether to throttle the guest now, because it has too many writes that are not yet captured.
 
         No throttle is needed if a checkpoint can start, and would be acked before the guest has written as much again.
         """
@@ -253,8 +265,8 @@ class FlowControl:
     def runs_before_checkpoint(self, now: int) -> bool:
         """Return whether to let a throttled guest run once more before the checkpoint that ends a sync.
 
-        True if it has long been suspended, because that checkpoint starts to buffer output, and so prolongs the wait of
-        its clients. False if its last run dirtied more than a checkpoint can take, because the sync would never end.
+        It runs if it has long been suspended, because the checkpoint starts to buffer output, and clients would wait
+        even longer. It does not if its last run dirtied more than a checkpoint can take: the sync would never end.
         """
         is_due = self._ceiling is None and self._run_ns is None and not self._began_oversized
         return is_due and now - (self._suspended_ns or now) > MAX_DELAY_SHARE * self.window.limit_ns
@@ -281,22 +293,21 @@ class FlowControl:
             self.interrupt()
 
     def sampled(self, pages: int, now: int) -> None:
-        """Record the pages that the guest has dirtied since the last pre-copy part."""
+        """Estimate the guest's writes per request from the `pages` it has dirtied since the last pre-copy part."""
         self.sample_at = NEVER
         self.admission.sampled(pages * PAGE_SIZE * BURST_NS // max(now - self.precopy_ns, BURST_NS), now)
 
     def write_log_full(self) -> None:
-        """Record that the write log is filling up, so that the backlog counts as over its limit until a checkpoint.
+        """Record that the write log is filling up, so that the guest is checkpointed or throttled as soon as possible.
 
         This has no effect while pre-copy is still reducing the backlog, or while throttling is interrupted.
         """
         self._log_full = self._ceiling is None
 
     def suspend_awaits_writes(self) -> None:
-        """Record that the guest cannot suspend until its disk writes complete, and treat the backlog as full.
+        """Record that the guest cannot suspend until its disk writes complete, and make a throttle due.
 
-        The write log slows these writes, so their transfer counts as progress. Once the guest has suspended, it stays
-        so until the checkpoint, because the next suspend may take as long.
+        Once it has suspended, it stays so until the checkpoint, because the next suspend may take as long.
         """
         self._ceiling, self._log_full = None, True
 
@@ -310,7 +321,7 @@ class FlowControl:
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
         self.sample_at = NEVER if self.is_suspended else self.precopy_ns + BURST_NS
         if self._memory <= self.window.nbytes:
-            self._ceiling = None
+            self._ceiling, self._converged_window = None, self.window.nbytes
             return True
         self._precopy_budget -= part.pages
         # In the first pass a throttle gains nothing: even a slow guest has the time to dirty all of its working set.
@@ -351,10 +362,10 @@ class FlowControl:
         self.window.set_clients(has_clients=True)  # the output of a sync may not be buffered, and is then not seen
 
     def catch_up(self) -> None:
-        """Lower the backlog's limit to the window at once, so that the guest stays suspended until its backlog is sent.
+        """Keep a throttled guest suspended until pre-copy has sent all but one window of its backlog.
 
-        This is called while output is buffered, when clients wait anyway. It does nothing if the transfer would take
-        too long, or if the dirty log was lost.
+        The guest would otherwise run between parts. Call this while output is buffered, when clients wait anyway. The
+        call does nothing if the transfer would take too long, or if the dirty log was lost.
         """
         limit_ns = min(self._policy.suspension_limit_ns, self._policy.stall_timeout_ns)
         if not self._is_log_lost and self.window.transfer_ns(self._memory) <= limit_ns:
@@ -382,12 +393,12 @@ class FlowControl:
     # ------------------------------------------------------------ the secondary
 
     def captured(self, now: int) -> None:
-        """Record that a capture has advanced. That counts as progress of replication if no part awaits its ack."""
+        """Record that a part was captured. Unless another awaits its ack, this restarts the timeout of a throttle."""
         if not self.window.parts:
             self.progress_ns = now
 
     def check_progress(self, now: int, *, buffering: bool) -> None:
-        """Interrupt flow control if replication makes no progress, so that a lost secondary cannot stall the guest."""
+        """Stop throttling for now if replication makes no progress, so that a lost secondary cannot stall the guest."""
         waits = self.is_suspended or self.window.parts
         if waits and now - self.progress_ns > self._policy.throttle_timeout_ns(buffering=buffering):
             self.interrupt()
@@ -438,7 +449,7 @@ class FlowControl:
 
     @property
     def _room(self) -> float:
-        """The bytes that the guest may still write before its backlog reaches the limit. Negative beyond it."""
+        """The bytes that the guest may still write before a checkpoint or a throttle is due. Negative if it is due."""
         if self._ceiling is None:
             least = (self._thawed or 0) + THAW_MARGIN * self.window.nbytes
             limit = min(max(self.window.nbytes, least), MAX_CHECKPOINT_FILL * self._policy.checkpoint_bytes)

@@ -55,8 +55,8 @@ class InFlightPart:
     def is_overdue(self, timeout_ns: int, allowance_ns: int, now: int) -> bool:
         """Return whether this part's ack is overdue: `allowance_ns` plus `timeout_ns` have passed since its delivery.
 
-        `allowance_ns` is extra time for an overloaded secondary. It shrinks when the secondary recovers, which precedes
-        the ack, so a smaller value does not take back time that has already passed.
+        `allowance_ns` is extra time for an overloaded secondary. If a later call passes less, the extra time that has
+        already elapsed stays granted, so that a secondary does not time out just as it recovers.
         """
         self.timeout_from_ns = max(self.timeout_from_ns, min(self.delivered_ns + allowance_ns, now))
         return now - self.timeout_from_ns > timeout_ns
@@ -89,17 +89,12 @@ class InFlightParts:
     def free_arena(self) -> int | None:
         return self._free[0] if self._free else None
 
-    @property
-    def unreleased(self) -> int:
-        """The number of closed output epochs that are not released yet."""
-        return sum(1 for part in self._queue if part.closed is not None)
-
     def add(self, part: InFlightPart) -> None:
         self._free.remove(part.arena)
         self._queue.append(part)
 
     def send(self, now: int) -> SendPart | None:
-        """Return the instruction to send the next part, if the wire is free for it."""
+        """Return the instruction to send the next unsent part. None if there is none, or an earlier one must finish."""
         for part in self._queue:
             if not part.sent:
                 return part.send(now)
@@ -148,8 +143,8 @@ class InFlightParts:
         return head.send(now, ranges)
 
     def deferred(self, epoch: int, part: int, now: int) -> AbortSend | None:
-        """Restart the ack timeout of a part that the secondary has deferred, and return the instruction to stop sending
-        it. None: the part was not sent.
+        """Restart the ack timeout of a part that the secondary cannot accept yet, and return the instruction to stop
+        sending it. None: the part was not sent.
         """
         found = self._sent(epoch, part)
         if found is None:

@@ -26,7 +26,8 @@ Invariants enforced here (see docs/design/invariants.md):
 
 1. *Output commit.* `ReleaseOutput(n)` is issued only after the secondary has acked all of the epoch that closed n.
    Parts are acked in the order in which they were staged. `UnplugOutput` is issued only while no replica exists: the
-   secondary has invalidated it (`Invalidated`, `ReplicaRejected`), or has none (`HelloAcked`, `NoReplicaReceived`).
+   secondary has invalidated it (`Invalidated`, `ReplicaRejected`), has none (`HelloAcked`, `NoReplicaReceived`), or has
+   relinquished the guest (`HandoverDeclined`, and then a refusal from a later term).
 3. *No dirty page is lost.* The dirty bits of a part are cleared only at the ack of its epoch's final part. Every other
    outcome goes through `DiscardInFlight`, which marks the pages as pending again before an arena is reused. An arena is
    free only when its part is acked, because a retransmission reads it again.
@@ -46,11 +47,11 @@ from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
-from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
-from checkpointd.primary.machine.output_delay import OutputDelayLimit, reply_ns
+from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, OutputDelayLimit, reply_ns
 from checkpointd.primary.machine.scheduler import NEVER, Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
@@ -103,11 +104,13 @@ class PrimaryMachine:
         term: int = 1,
         handed_over: e.SendHandover | None = None,
         last_yield: LastYield | None = None,
+        failed_yield: FailedYield | None = None,
     ) -> None:
         """`buffering`, `replicated`: an earlier engine has left output buffered, or may have left a replica. `ungated`:
         the domain has bypassed the start gate, so the secondary may be running the guest. `unprotected`: start in the
         state `unprotected`, for this reason. `term`: the guest's term on this host. `handed_over`: an earlier engine's
-        handover; start in that state. `last_yield`: what has moved the guest here.
+        handover; start in that state. `last_yield`: what has moved the guest here. `failed_yield`: as in the previous
+        engine's ExitStatus.
         """
         self.policy = policy
         self._arbiter = arbiter
@@ -118,10 +121,11 @@ class PrimaryMachine:
         self.peer_up = False  # the secondary has accepted the session, and has not timed out since
         self.peer_lost = False  # the secondary has timed out, or accepts no session
         self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
-        self._yield = YieldPolicy(policy, last_yield)
+        self._yield = YieldPolicy(policy, last_yield, failed_yield)
         self._earlier_epoch: int | None = None  # epoch of an earlier session's replica that has all released output
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
+        self._was_declined = False  # the secondary has declined a handover, and has accepted no session since
         self._has_resumed = False  # the session was resumed, and no epoch has been acked since
         self._sync_acked_ns = 0  # the last ack of an unbuffered sync; the timeout is short again soon afterwards
         self._last_stall_ns = 0  # _stall_ns() of the last acked part, at its ack
@@ -167,7 +171,7 @@ class PrimaryMachine:
 
     @property
     def expects_replica(self) -> bool:
-        """Whether the secondary should have a replica: it has reported one, and not its loss. Thread-safe."""
+        """Whether the secondary has acked an epoch or reported a replica, and has not lost it since. Thread-safe."""
         return self.acked_epoch is not None or self._earlier_epoch is not None
 
     @property
@@ -202,7 +206,9 @@ class PrimaryMachine:
 
     @property
     def backpressure(self) -> bool:
-        """Whether the guest's disk writes wait for space in the write log, because replication is going to free it."""
+        """Whether the guest's disk writes are to wait if the write log is full. True only while replication is expected
+        to free space in it.
+        """
         if self._capture_stopped or not self.policy.max_throttle:
             return False
         if self.sync_may_wait:  # a client may wait for such a write, which no buffered output shows
@@ -253,7 +259,7 @@ class PrimaryMachine:
 
     @property
     def sync_delay_ns(self) -> int:
-        """The ns by which the secondary's recent replies were late, and by which a sync delays its repeated requests.
+        """The ns by which the secondary's recent replies were late. Timeouts and retries of a sync are extended by it.
 
         0 unless a sync is in progress without buffered output.
         """
@@ -460,6 +466,7 @@ class PrimaryMachine:
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event)
         self.flow.window.round_trip_ns, self.flow.window.disk_limit = event.round_trip_ns, event.write_window
+        self.flow.window.delay_ns = self.sync_delay_ns
         self._switchover.tick(self.policy, self._waited(event.waiting_ns), self._now)
         if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)
@@ -475,14 +482,14 @@ class PrimaryMachine:
 
     @property
     def awaits_storage(self) -> bool:
-        """Whether this host's volumes may be worse than the replica's, so that the guest must not boot from them. Any
-        thread may read this.
+        """Whether a replica may exist while this host's storage is suspect, so that the guest must not boot from this
+        host's volumes. Any thread may read this.
         """
         return self.awaits_yield and self._yield.storage_suspect
 
     @property
     def awaits_yield(self) -> bool:
-        """Whether this host's storage or device model may have failed, so that no timeout may end the replica."""
+        """Whether the replica is kept despite timeouts, because this host's storage or device model is suspect."""
         return self.output.replicated and self._yield.replica_may_be_better
 
     @property
@@ -512,7 +519,7 @@ class PrimaryMachine:
             self._emit(e.SendHello(resume=True))
 
     def _check_connecting(self, last_contact_ns: int) -> None:
-        """Set `peer_lost` if the secondary accepts no session in time. Buffered output shortens that timeout."""
+        """Set `peer_lost` if the secondary accepts no session in time. The limit is shorter if output is buffered."""
         factor = BLOCKED_CONNECT_TIMEOUT_FACTOR if self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
         waited_ns = self._now - max(self._connecting_ns, last_contact_ns)
         self.peer_lost |= self._retry_ns is not None or waited_ns > factor * self.policy.peer_timeout_ns
@@ -548,7 +555,7 @@ class PrimaryMachine:
     # ------------------------------------------------------------ session
 
     def _on_hello_ack(self, event: e.HelloAcked) -> None:
-        self.peer_up = True
+        self.peer_up, self._was_declined = True, False
         had_session, self._had_session = self._had_session, True
         self._next.stall.resume(self._now)
         if self._shutdown is not None:
@@ -640,7 +647,9 @@ class PrimaryMachine:
 
     @property
     def _capture_stopped(self) -> bool:
-        """Whether no part may be captured, even if an arena is free and the secondary is connected."""
+        """Whether capturing parts has stopped regardless of free arenas, as after a switchover's last checkpoint, after
+        damage to this host's storage, or before a session starts.
+        """
         if self._yield.damage or self._yield.end_deferred or self._switchover.ends_capture:
             return True
         if self._yield.device_model_lost and self._next.phase is not CapturePhase.DRAIN:
@@ -650,11 +659,14 @@ class PrimaryMachine:
         return self._next.phase is CapturePhase.WAITING
 
     def _limit_throttle(self) -> None:
-        """End a throttle that reaches --max-output-delay, unless buffered output has to wait in any case.
+        """Stop throttling the guest before its suspension exceeds --max-output-delay, unless output is buffered and the
+        enforcement of that limit is postponed.
 
-        During a sync, also warn once if the guest writes too fast to be protected.
+        During a sync, also decide whether pre-copy has to continue, and warn once if the guest writes too fast.
         """
         in_sync = self.sync_may_wait
+        if in_sync and self.policy.buffers_output:
+            self._next.postpone_checkpoint(acks_are_late=self._acks_are_late)
         if not (self.output.buffering and self._delay_limit.is_postponed(self._now)):
             self.flow.check_suspension(self._now, in_sync=in_sync)
         if in_sync:
@@ -690,24 +702,22 @@ class PrimaryMachine:
             self._emit(e.Precopy(arena, epoch.number, epoch.part, self.flow.precopy_pages, oversized))
         elif epoch.phase is CapturePhase.CHECKPOINT:
             epoch.start_checkpoint(self._now)
-            close, last = self._in_flight.unreleased < self.policy.output_depth, self._last_epoch_due
-            clients_wait = buffering or (close and self.policy.buffers_output)
+            clients_wait = buffering or self.policy.buffers_output
             timeout_ns = self.policy.buffered_suspend_timeout_ns if clients_wait else None
             checkpoint = e.Checkpoint(
                 arena,
                 epoch.number,
                 epoch.part,
-                close_output=close,
                 buffering=buffering,
                 timeout_ns=timeout_ns,
-                last=last,
+                last=self._last_epoch_due,
                 throttled=throttled,
                 keep_log=self.flow.hot.keep_log,
                 hot=self.flow.hot.pages,
             )
             self._emit(checkpoint)
         else:
-            max_copy = self.flow.window.sync_part_bytes
+            max_copy = self.flow.window.bulk_part_bytes
             self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync, max_copy))
 
     def _on_staged(self, event: e.Staged) -> None:
@@ -815,7 +825,9 @@ class PrimaryMachine:
     # ------------------------------------------------------------ invalidation, followed by a new session
 
     def _waited(self, reply_ns: int) -> int:
-        """Return the ns that a client may have waited: `reply_ns` in the output buffer, plus suspensions."""
+        """Return the ns that a client may have waited: `reply_ns` in the output buffer, plus the time for which a
+        throttle or a switchover has stopped the guest.
+        """
         return self.flow.waited(self._switchover.waited(reply_ns, self._now), self._now)
 
     def _stall_ns(self, part: InFlightPart | None) -> int:
@@ -823,6 +835,13 @@ class PrimaryMachine:
         Returns 0 if `part` is None.
         """
         return self._now - min(self.flow.progress_ns, part.awaited_ns or self._now) if part else 0
+
+    @property
+    def _acks_are_late(self) -> bool:
+        """Whether a client that waits for two acks like the last one would cause an invalidation."""
+        stall_ns = self._last_stall_ns if self._arbiter.can_drop_standby else None
+        waiting_ns = 2 * self._last_stall_ns + reply_ns(self.policy, self._last_tick[0].delay_ns, stall_ns)
+        return waiting_ns > INVALIDATE_FRACTION * self.policy.delay_limit_ns
 
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one before a client has waited for longer than --max-output-delay."""
@@ -918,6 +937,8 @@ class PrimaryMachine:
         match event:
             case e.Tick():
                 self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
+                if fault := self._yield.present_storage_fault:  # the secondary must not return the guest now
+                    handover.request = e.SendHandover(handover.request.epoch, fault)
                 self._repeat_request(handover)
             case e.HelloAcked():
                 self._had_session = True
@@ -949,7 +970,7 @@ class PrimaryMachine:
             self._exit(ExitStatus(0, problems.HANDOVER_OVERRIDDEN, decision=self._forced_term))
         else:
             self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused
-            cause = problems.handover_declined(ended_by.problem)
+            cause, self._was_declined = problems.handover_declined(ended_by.problem), True
             self._switchover.report_failure(cause, self._now)
             self._new_session(cause)
 
@@ -964,13 +985,15 @@ class PrimaryMachine:
         if self.keeps_replica:
             self._yield.stop_capture()
             return
-        problem = problems.protection_aborted(cause)
+        problem = problems.protection_aborted(cause, storage_failed=cause is self._yield.damage)
         self._emit(e.Alarm(problem))
         status = ExitStatus(exit_code, problem, devices_changed=cause.code == "devices-changed")
         self._stop(cause, status, in_session=in_session)
 
     def _stop(self, reason: Problem, status: ExitStatus, *, in_session: bool = False) -> None:
-        """Stop, and leave the guest running unprotected. `in_session`: notify the secondary even without a replica."""
+        """Invalidate any replica, and exit with `status`, leaving the guest unprotected. If this host's storage or
+        device model has failed, keep the replica. `in_session`: send INVALIDATE even if no replica exists.
+        """
         if self._no_replica_exists() and not in_session:
             self._exit(status)
         elif self.keeps_replica and self.state is not PrimaryState.STOPPING:
@@ -1001,8 +1024,8 @@ class PrimaryMachine:
             self._start_shutdown(e.SendEnd(end, drained), reason, ExitStatus(exit_code, reason, sent_end=True))
 
     def _drain_disks(self) -> bool:
-        """Send the disk writes since the last epoch, so that the guest can be booted on either host. Return True while
-        this is in progress.
+        """Send an ended guest's disk writes since the last epoch, so that it can be booted on either host. Return True
+        while this is in progress.
         """
         if self._last_writes_deadline is None:
             self._last_writes_deadline = self._now + LAST_WRITES_NS
@@ -1018,7 +1041,11 @@ class PrimaryMachine:
     def _on_refused(self, event: e.RefusedReceived) -> None:
         decision = self._arbiter.on_refused(self._term, event.code, event.term)
         if isinstance(decision, LaterTerm) and self._shutdown is None:
-            self._exit(ExitStatus(0, problems.LATER_TERM, decision=decision))
+            if self._was_declined:
+                # The secondary has relinquished the guest. No engine follows if the later term cannot be stored here.
+                self._peer_has_no_replica()
+                self.output.assume_replicated()  # so that the record keeps its secondary and its generations
+            self._exit(ExitStatus(0, problems.LATER_TERM, decision=decision, failed_yield=self._yield.failure))
         elif isinstance(decision, FailedOver):
             self._emit(e.PauseGuest())
             self._exit(ExitStatus(RefusedError.exit_code, problems.failed_over(event.text), decision=decision))
@@ -1051,7 +1078,7 @@ class PrimaryMachine:
     # ------------------------------------------------------------ primitives
 
     def _enter(self, state: PrimaryState, reason: Problem | None) -> None:
-        """Change to `state`, and cancel the pending requests and parts that it does not allow. Use no other way."""
+        """Change to `state`, and cancel the requests and parts that it does not allow. Every transition uses this."""
         if state is not PrimaryState.PROTECTED and reason is not None:
             self._switchover.cancel(reason, self._now)
         self._handover = None
@@ -1087,7 +1114,7 @@ class PrimaryMachine:
         self._alarmed.add(type(event))
 
     def _facts(self) -> dict[str, bool]:
-        """Return the conditions that each state requires to be true or false (states.py), with their current values."""
+        """Return the current value of each named condition, such as "peer up", that a state's invariants refer to."""
         return {
             "peer up": self.peer_up,
             "invalidation pending": self._invalidation is not None,

@@ -23,6 +23,8 @@ WRITE_LOG_GRACE_NS = 100_000_000
 # In multiples of the guest's memory. No fsync writes more than the page cache holds, and a guest that refuses to
 # suspend may need a few of them until one ends during an attempt.
 MAX_FLUSH = 4
+# How often a sync may go back to pre-copy instead of taking its checkpoint. Slow start reaches any window in six parts.
+MAX_POSTPONEMENTS = 8
 
 
 class StallTimer:
@@ -89,6 +91,7 @@ class NextEpoch:
         self._after_disks = CapturePhase.PRECOPY  # the phase that follows DISKS
         self._log_full = False  # the write log has been half full since the last part
         self._flushed: int | None = None  # bytes of disk writes since a flush first delayed this epoch's suspend
+        self._postponements_left = 0  # of the checkpoint that ends the sync
 
     @property
     def is_flushing(self) -> bool:
@@ -116,6 +119,21 @@ class NextEpoch:
         """
         can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
         return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
+
+    def postpone_checkpoint(self, *, acks_are_late: bool) -> None:
+        """Go back to pre-copy if the checkpoint that ends a sync is unlikely to be acked within --max-output-delay.
+
+        Pre-copy ends before its last parts are acked, and so with an outdated window. `acks_are_late`: the secondary is
+        too slow even for a small epoch. After MAX_POSTPONEMENTS the checkpoint is taken, because it may succeed.
+        """
+        flow = self.flow
+        is_next = self.phase is CapturePhase.CHECKPOINT and (flow.is_full or not flow.window.parts)
+        if not is_next or self.suspend.retry_at is not None or not self._postponements_left:
+            return
+        if flow.has_converged_early or (acks_are_late and not flow.window.parts):
+            self.phase = CapturePhase.PRECOPY
+            self._postponements_left -= 1
+            flow.interrupt()
 
     def check_backlog(self) -> None:
         """Go back to pre-copy if the guest is not throttled, and a checkpoint that fills an arena would take too long
@@ -160,7 +178,7 @@ class NextEpoch:
     def advance(self) -> None:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""
         self.number += 1
-        self.part, self._flushed = 0, None
+        self.part, self._flushed, self._postponements_left = 0, None, 0
         self.has_resync = self._sync_waits = False
 
     def discard(self) -> None:
@@ -178,13 +196,13 @@ class NextEpoch:
         """Start a sync: the next parts resync the disks, if there are any, and then pre-copy memory."""
         self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.PRECOPY
         self.starts_resync = self.has_resync = self._policy.disks
-        self._after_disks = CapturePhase.PRECOPY
+        self._after_disks, self._postponements_left = CapturePhase.PRECOPY, MAX_POSTPONEMENTS
         self.flow.interrupt()
 
     def disks_full(self, now: int, *, awaits_acks: bool) -> None:
-        """Record that the write log is half full, and empty it with parts of disk writes unless a checkpoint is near.
+        """Record that the write log is half full, and send its writes as separate parts unless a checkpoint is near.
 
-        `awaits_acks`: the next checkpoint has to wait for the acks of earlier parts, so it never counts as near.
+        `awaits_acks`: the next checkpoint must wait for earlier parts' acks. The writes are then always sent first.
         """
         if awaits_acks:  # further writes would always leave a part in flight
             self.flow.write_log_full()
@@ -195,9 +213,9 @@ class NextEpoch:
             self._drain_log(now)
 
     def _flush(self) -> None:
-        """Record that the guest cannot suspend until it has flushed its disk writes, and throttle it for them.
+        """Record that the guest cannot suspend until it has flushed its disk writes, and make a throttle due.
 
-        That is omitted in the middle of a sync. Throttling stops once the guest has written more than MAX_FLUSH allows.
+        No throttle is due in the middle of a sync, or once the guest has flushed more than MAX_FLUSH times its RAM.
         """
         self._flushed = self._flushed or 0
         if not self.is_flushing:
@@ -220,7 +238,9 @@ class NextEpoch:
             self._not_before = now
 
     def suspended(self, event: e.GuestSuspended, now: int, *, buffering: bool) -> None:
-        """Record that flow control has suspended the guest."""
+        """Record the backlog of a guest that was just throttled, and switch to pre-copy if it exceeds an arena.
+        `buffering`: output is buffered, so the guest may stay suspended until pre-copy has caught up.
+        """
         self.flow.counted(event.dirty, event.writes, now)
         self.flow.suspended(event.suspend_ns + self.suspend.finished(), now)
         if buffering:
@@ -235,7 +255,7 @@ class NextEpoch:
         self.scheduler.start(now)
 
     def staged(self, event: e.Staged, now: int) -> None:
-        """Record a staged part, and choose the phase of the next one."""
+        """Record that a part was captured, and choose what the next one contains. A checkpoint starts a new epoch."""
         self._sync_waits, self._log_full = event.sync_waits, False
         self.is_failing = False
         if self._flushed is not None:
@@ -278,7 +298,9 @@ class NextEpoch:
             self._not_before = now
 
     def overflowed(self, event: e.ArenaOverflow, now: int, *, buffering: bool) -> None:
-        """Fall back to pre-copy, because the checkpoint's dirty pages did not fit the arena."""
+        """Fall back to pre-copy, because the checkpoint's dirty pages did not fit the arena. `buffering`: output is
+        buffered, so a throttled guest may stay suspended until pre-copy has caught up.
+        """
         self.stall.progressed(now)
         self.suspend.finished()
         self.scheduler.overflowed(now)
@@ -301,7 +323,8 @@ class NextEpoch:
     def suspend_delayed(self, event: e.SuspendDelayed, now: int, *, buffering: bool) -> None:
         """Record that the guest has refused to suspend or is late, and schedule the retry of the checkpoint.
 
-        --stall-timeout does not apply until the retry, because work in the guest must not end the engine.
+        `buffering`: output waits for the checkpoint, so the retry may be earlier. --stall-timeout does not apply until
+        the retry, because work in the guest must not end the engine.
         """
         self.scheduler.failed(now)
         if event.state is SuspendState.RUNNING and not self.is_flushing:  # frozen tasks add nothing to the backlog

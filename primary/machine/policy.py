@@ -46,7 +46,6 @@ class PrimaryPolicy:
     arenas: int
     arena_pages: int  # capacity of one arena
     ram_pages: int
-    output_depth: int  # how many closed epochs the output buffer can distinguish
     peer_timeout_ns: int
     ack_timeout_ns: int
     stall_timeout_ns: int
@@ -76,7 +75,7 @@ class PrimaryPolicy:
 
     @property
     def suspension_limit_ns(self) -> float:
-        """The longest time for which the throttle may keep the guest from serving a request."""
+        """The longest time in ns for which a throttle may keep the guest suspended: most of --max-output-delay."""
         return SUSPENSION_FRACTION * self.delay_limit_ns
 
     @property
@@ -143,7 +142,6 @@ def primary_policy(options: PrimaryOptions, domain: Domain, sizes: Sizes) -> Pri
         arenas=CHECKPOINT_BUFFERS,
         arena_pages=sizes.arena,
         ram_pages=domain.info.ram_pages,
-        output_depth=domain.output.depth,
         peer_timeout_ns=options.peer_timeout,
         ack_timeout_ns=options.ack_timeout,
         stall_timeout_ns=options.stall_timeout,

@@ -344,6 +344,7 @@ _MOVE_NOW = "To move it now, run `checkpointd switchover GUEST` on its host."
 STORAGE_STALLED = Problem(
     "storage-stalled", "The guest's disk I/O makes no progress, while the standby's storage responds.", io_stall.HINT
 )
+STORAGE_WAITING = Problem("storage-stalled", "I/O to the guest's volumes makes no progress.", io_stall.HINT)
 DEVICE_MODEL_STALLED = Problem(
     "device-model-lost", "The guest's device model does not respond.", "See `checkpointd runbook device-model-lost`."
 )
@@ -430,8 +431,11 @@ def epoch_not_reserved(cause: str) -> Problem:
     )
 
 
-def protection_aborted(cause: Problem) -> Problem:
-    return replace(cause, message=f"Protection was aborted. {cause.message}")
+def protection_aborted(cause: Problem, *, storage_failed: bool = False) -> Problem:
+    hint = f"{cause.hint} If the volume is lost, see `checkpointd runbook yield-impossible`.".lstrip()
+    return replace(
+        cause, message=f"Protection was aborted. {cause.message}", hint=hint if storage_failed else cause.hint
+    )
 
 
 def guest_ended(reason: EndReason) -> Problem:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
@@ -39,6 +39,10 @@ class PendingHandover:
     stopped_ns: int | None = None  # when the guest was suspended; None: by an earlier engine
     sent_ns: int = 0  # when the request was last sent
     ended_by: e.HandoverDeclined | e.StandaloneForced | None = None
+    cause: Fault | None = field(init=False)  # of a yield. `request` follows later changes of this host's storage
+
+    def __post_init__(self) -> None:
+        self.cause = self.request.fault
 
     def end(self, event: e.HandoverDeclined | e.StandaloneForced) -> e.ProbeGuest:
         """Record that the handover was declined or overridden. Return the instruction to check that the guest is still
@@ -48,8 +52,8 @@ class PendingHandover:
         return e.ProbeGuest()
 
     def completed(self, decision: SwitchedOver, now: int) -> ExitStatus:
-        """Return the engine's result once the guest runs on the secondary."""
-        pause_ns, fault = None if self.stopped_ns is None else now - self.stopped_ns, self.request.fault
+        """Return the engine's exit status, with the length of the guest's pause, once the guest runs on the standby."""
+        pause_ns, fault = None if self.stopped_ns is None else now - self.stopped_ns, self.cause
         reason = problems.switched_over(pause_ns, fault)
         return ExitStatus(0, reason, decision=decision, pause_ns=pause_ns, yielded=fault is not None)
 
@@ -58,7 +62,7 @@ class Switchover:
     """Runs one switchover or yield at a time, from its start until the handover is stored and cannot be cancelled."""
 
     def __init__(self, yields: YieldPolicy, emit: Callable[[e.Instruction], None]) -> None:
-        """`emit` adds an instruction to the state machine's result."""
+        """Start with no switchover pending. `emit` adds an instruction to those that the state machine returns."""
         self.problem: Problem | None = None  # why the last switchover has failed
         self._yields = yields
         self._emit = emit
@@ -99,7 +103,9 @@ class Switchover:
         self._colo_in_use = in_use
 
     def request(self, state: PrimaryState, now: int, *, urgent: bool) -> None:
-        """Start a switchover for an operator or the agent, unless one is pending."""
+        """Start a switchover for an operator or the agent, unless one is pending. Report a failure unless `state` is
+        PROTECTED. `urgent`: this host is shutting down, so a slow secondary does not cancel the switchover.
+        """
         if self.is_pending:
             return
         if state is PrimaryState.PROTECTED:
@@ -150,7 +156,7 @@ class Switchover:
     def answered(self, problem: Problem | None, timeout_ns: int, now: int) -> None:
         """Process the reply to SWITCHOVER_REQUEST: continue the switchover, or cancel it because of `problem`.
 
-        `timeout_ns` is the time limit of the next step.
+        `timeout_ns` is the time limit of the next step, which is to capture the last checkpoint, if there is one.
         """
         if self._step is not SwitchoverStep.PREPARING:
             return

@@ -26,6 +26,8 @@ MIN_PART_BYTES: Final = 64 << 10  # half a second at 1 Mb/s
 SLOW_START_BYTES: Final = 256 << 10
 SLOW_START_FACTOR: Final = 4
 SYNC_PART_NS: Final = 1_000_000_000  # the transfer of a sync's part; a round trip and a tenth of --ack-timeout fit
+# Heartbeat delays by which a sync's part may take longer. A host that is short of CPU time needs several for any part.
+PART_DELAYS: Final = 10
 MAX_WINDOW_BYTES: Final = 512 << 20  # half of the largest arena; a guest that fills this can overshoot by 200 MiB
 MAX_WINDOW_FILL: Final = 0.75  # of an arena; the rest is for what the guest dirties until it has suspended
 MIN_SAMPLE_BYTES: Final = 2 << 20  # the time of a smaller part is mostly fixed cost
@@ -57,6 +59,7 @@ class Window:
         self.ns_per_byte = self._whole_ns_per_byte = INITIAL_NS_PER_BYTE
         self._pause_ns_per_byte = 0.0  # with deltas, this exceeds the time of the transfer
         self.round_trip_ns = 0  # every part waits for one, whatever its size
+        self.delay_ns = 0  # see PrimaryMachine.sync_delay_ns
         self.disk_limit: int | None = None  # see HeartbeatAck.write_window
         self.bottleneck = Bottleneck.LINK
         self.parts: deque[Part] = deque()  # those in flight
@@ -89,9 +92,19 @@ class Window:
 
     @property
     def sync_part_bytes(self) -> int:
-        """The most bytes in one part of a sync while the guest is not throttled."""
+        """The size limit in bytes for a part of a sync while the guest is not throttled, from the measured speed."""
         part_ns = min(SYNC_PART_NS, MAX_DELAY_SHARE * self.limit_ns)
         return round(min(self._slow_start, max(part_ns / self.ns_per_byte, MIN_PART_BYTES)))
+
+    @property
+    def bulk_part_bytes(self) -> int:
+        """The size limit in bytes for a part that is far from the end of a sync.
+
+        It exceeds `sync_part_bytes` while heartbeats are late. A host that is short of CPU time takes as long for a
+        small part as for a larger one, so the measured speed would otherwise fall with each part.
+        """
+        extended = min((SYNC_PART_NS + PART_DELAYS * self.delay_ns) / self.ns_per_byte, MIN_SAMPLE_BYTES)
+        return max(self.sync_part_bytes, round(min(self._slow_start, extended)) if self.delay_ns else 0)
 
     @property
     def useful_arena_pages(self) -> int:
@@ -108,7 +121,7 @@ class Window:
         return ns / (self._pause_ns_per_byte + self.ns_per_byte)
 
     def captured(self, nbytes: int, ns: int) -> None:
-        """Record that a checkpoint has taken `ns` to examine `nbytes` of pages. The window changes at the next ack."""
+        """Update the measured speed of capture from a checkpoint that has taken `ns` to examine `nbytes` of pages."""
         if nbytes >= MIN_WINDOW_BYTES:
             self._pause_ns_per_byte = (self._pause_ns_per_byte + ns / nbytes) / 2
 
@@ -118,12 +131,12 @@ class Window:
         self.parts.append(Part(nbytes, is_uncached))
 
     def discard(self) -> None:
-        """Record that the parts in flight are discarded with their session."""
+        """Record that the parts in flight are discarded with their session. The next one measures the rate again."""
         self.parts.clear()
-        self._slow_start = SLOW_START_BYTES
+        self._slow_start, self._is_measured = SLOW_START_BYTES, False
 
     def transmitted(self, nbytes: int, ns: int) -> None:
-        """Record the bytes that the link has carried in the last `ns`."""
+        """Update the measured rate of the link with the `nbytes` that it has carried in the last `ns`."""
         if self.parts:
             decay = 0.5 ** (ns / LINK_HALF_LIFE_NS)
             self._link_bytes, self._link_ns = decay * self._link_bytes + nbytes, decay * self._link_ns + ns
@@ -135,7 +148,8 @@ class Window:
     def completed(self, delivered: int, now: int, *, in_sync: bool = False) -> None:
         """Record the ack of the oldest part in flight, and update the measured speed of replication and the window.
 
-        `delivered`: the time at which the part arrived at the secondary. `in_sync`: it belongs to a sync.
+        `delivered`: the time at which the part arrived at the secondary. `in_sync`: it belongs to a sync, where even a
+        small part counts for the speed if it was slow.
         """
         (nbytes, is_uncached), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.ha.ownership import LastYield
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import problems
+from checkpointd.primary.machine.exit_status import FailedYield
 from checkpointd.util.fitness import NO_EVIDENCE, Fault, Fitness, Resource
 from checkpointd.util.problem import Problem
 
@@ -31,8 +32,10 @@ class YieldPolicy:
     Call update() after each event. No decision here affects safety.
     """
 
-    def __init__(self, policy: PrimaryPolicy, last: LastYield | None) -> None:
-        """`last`: the yield that has brought the guest to this host since its boot, if any. It starts the hold-down."""
+    def __init__(self, policy: PrimaryPolicy, last: LastYield | None, failure: FailedYield | None = None) -> None:
+        """Start without a fault. `last`: the yield that has brought the guest to this host since the host's boot, if
+        any, which starts the hold-down. `failure`: the previous engine's failed yield, whose backoff continues.
+        """
         self.fitness_changed(NO_EVIDENCE, NO_EVIDENCE)
         self._storage_waiting = False  # as in Tick and GuestEnded
         self._peer_responds = False  # as in Tick
@@ -45,9 +48,7 @@ class YieldPolicy:
         self._last = last
         self._confirmed_ns: dict[Resource, int] = {}  # when each present fault has lasted long enough
         self._shared_until_ns = 0
-        self._failure: Problem | None = None  # of the last attempt
-        self._retry_ns = 0
-        self._retry_after_ns = FIRST_RETRY_NS
+        self.failure = failure  # cleared once this host is fit
 
     @property
     def fault(self) -> Fault | None:
@@ -91,11 +92,18 @@ class YieldPolicy:
 
     @property
     def _replica_is_sound(self) -> bool:
-        """Whether the replica is worth keeping for a yield: no --unsafe option is set, and either the standby's storage
-        has not failed, or this host's is down too. In that case the standby's may return first.
+        """Whether the replica is worth keeping for a yield. It is not if an --unsafe option is set, or if the standby's
+        storage has failed while this host's still works.
         """
         is_down_here = self._own_storage_failed or self._storage_waiting
         return self._policy.lossless_failover and (is_down_here or not self.peer.storage.failed)
+
+    @property
+    def present_storage_fault(self) -> Fault | None:
+        """The fault of this host's storage, if that has failed or makes no progress now. Past faults do not count."""
+        if self._own_storage_failed and self.own.storage.problem:
+            return Fault(Resource.STORAGE, self.own.storage.problem)
+        return Fault(Resource.STORAGE, problems.STORAGE_WAITING) if self._storage_waiting else None
 
     def has_storage_recovered(self, fault: Fault | None) -> bool:
         """Return whether `fault` is a fault of this host's storage, and that storage is known to work again."""
@@ -130,7 +138,7 @@ class YieldPolicy:
         self._device_model_stall = Fault(Resource.DEVICE_MODEL, problems.DEVICE_MODEL_STALLED) if is_stalled else None
 
     def volume_failed(self, problem: Problem) -> None:
-        """Record that the guest may have received an I/O error."""
+        """Record `problem` as a permanent storage fault, because the guest may have received an I/O error."""
         self.damage = problem
 
     def update(self, now: int, *, disconnected: bool, resyncing: bool = False) -> None:
@@ -138,7 +146,7 @@ class YieldPolicy:
 
         `disconnected`: the secondary has timed out. A failed client network then counts as a fault of both hosts,
         because one switch may serve both the clients and replication. `resyncing`: a replica exists, and the next epoch
-        includes a resync. That hides the guest's I/O errors, so even a brief storage fault moves the guest.
+        includes a resync. A resync hides the guest's I/O errors, so even a brief storage fault then causes a yield.
         """
         if not resyncing or self.obstacle(now, has_replica=True) not in (None, problems.YIELD_UNCONFIRMED):
             self._resync_fault = None
@@ -147,7 +155,7 @@ class YieldPolicy:
         if (fault := self.fault) is None:
             self._confirmed_ns.clear()
             if self._own_ok:
-                self._shared_until_ns, self._retry_ns, self._retry_after_ns = 0, 0, FIRST_RETRY_NS
+                self._shared_until_ns, self.failure = 0, None
             return
         failed = {fault.resource, *(name for name, each in self.own.by_resource().items() if each.failed)}
         self._confirmed_ns = {name: self._confirmed_ns.get(name, now + CONFIRMATION_NS) for name in failed}
@@ -172,12 +180,12 @@ class YieldPolicy:
 
     def failed(self, cause: Problem, now: int) -> None:
         """Record that a switchover or yield has failed, and delay the next yield by a backoff."""
-        self._failure, self._retry_ns = cause, now + self._retry_after_ns
-        self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
+        backoff_ns = min(2 * self.failure.backoff_ns, LAST_RETRY_NS) if self.failure else FIRST_RETRY_NS
+        self.failure = FailedYield(cause, now, backoff_ns)
 
     def obstacle(self, now: int, *, has_replica: bool) -> Problem | None:
-        """Return why the guest stays here despite `fault`. None: it moves now, or there is no fault. `has_replica`: the
-        secondary is connected, and has acknowledged an epoch.
+        """Return why the guest is not yielded although this host has a fault. None: it is yielded now, or there is no
+        fault. `has_replica`: the secondary is connected, and has acknowledged an epoch.
         """
         if (fault := self.fault) is None:
             return None
@@ -185,15 +193,15 @@ class YieldPolicy:
             return problems.YIELD_UNSAFE
         if not has_replica:
             return problems.YIELD_WITHOUT_REPLICA
-        # A takeover on hung storage could not be cancelled if this host recovered first.
+        # A takeover on hung storage keeps the guest paused until that storage counts as failed.
         if self.peer.failure or not (self.peer.ok or (self.cannot_serve and self._peer_responds)):
             return problems.yield_to_unfit_standby(self.peer.failure)
         if self._is_held_down(fault, now):
             return problems.yield_held_down(self._policy.hold_down_ns)
         if now < self._shared_until_ns and not (self.damage or self.device_model_lost):
             return problems.yield_after_shared_fault(SHARED_RECOVERY_NS)
-        if self._failure and now < self._retry_ns:
-            return problems.yield_failed(self._failure)
+        if self.failure and now < self.failure.at_ns + self.failure.backoff_ns:
+            return problems.yield_failed(self.failure.cause)
         if self.device_model_lost and fault.resource is Resource.DEVICE_MODEL:
             return None  # it cannot recover, and the standby cannot share that fault
         confirmed_ns = self._confirmed_ns.get(fault.resource)

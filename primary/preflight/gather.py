@@ -36,7 +36,7 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import CheckRequest
-from checkpointd.wire.sockets import new_context
+from checkpointd.wire.sockets import close_context, new_context
 
 
 def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
@@ -166,7 +166,7 @@ def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, lineage: L
     except CheckpointdError as error:
         peer = error
     finally:
-        context.destroy()  # term() would wait forever for a socket that SIGINT has left open
+        close_context(context)
     default = PrimaryOptions.__dataclass_fields__["secondary"].default
     if isinstance(peer, CheckpointdError) and options.secondary == default:
         message = f"No secondary was specified, and none is running on this host: {peer}"

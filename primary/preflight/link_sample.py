@@ -19,7 +19,7 @@ from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import WireError
 from checkpointd.wire.credit import MAX_CREDIT
 from checkpointd.wire.keys import KeyPair
-from checkpointd.wire.sockets import BULK, PROBE, Endpoint, Socket, dealer, new_context
+from checkpointd.wire.sockets import BULK, PROBE, Endpoint, Socket, close_context, dealer, new_context
 
 TIMEOUT: Final = 5.0  # s for the connection, and for each reply; the secondary allows as much for its handshake
 MIN_BURST_BYTES: Final = 32 << 10  # takes 26 ms at 10 Mb/s
@@ -55,7 +55,7 @@ def sample_link(endpoint: Endpoint, keys: KeyPair) -> LinkSample:
                 except zmq.Again:
                     continue
     finally:
-        context.destroy()
+        close_context(context)
     raise WireError(
         f"The bulk port of {endpoint} did not reply within {TIMEOUT:g} s. Check that the secondary is running, and "
         "that the port is open for this host."
@@ -79,7 +79,7 @@ def measure(send_burst: Callable[[int], int]) -> LinkSample:
 def _send_burst(socket: Socket, nbytes: int) -> int:
     """Send `nbytes` of probes, a power of two or 0, and return the ns until all were answered. Raises zmq.Again.
 
-    Before it returns, it leaves the link idle for as long again.
+    It then sleeps for as long as the burst took, because protected guests use the same link.
     """
     count = min(max(nbytes // PROBE_BYTES, 1), MAX_PROBES)
     padding, started = bytes(nbytes // count), MONOTONIC()

@@ -95,7 +95,7 @@ class GuestDisks:
         apply_lag: ApplyLag | None = None,
     ) -> None:
         """Create the guest's disks, without opening them. `area`: the minimum bytes of writes that the journal holds.
-        `budget`: for writes that wait in memory. `find` returns the volumes of the guest's disks on this host, or
+        `budget` limits the memory of waiting writes. `find` returns the volumes of the guest's disks on this host, or
         raises HypervisorError. `undo_limit`: the maximum size of the undo log, in bytes. `progressed` is called on the
         writing thread after each write, unless a sync fails.
         """
@@ -124,7 +124,7 @@ class GuestDisks:
         self._paths: Mapping[str, Path] = {}  # the volume of each disk
         self._mismatch: Problem | None = None  # the last DiskStore.mismatch that was logged
         self._accepting = True  # False after a failed begin() or a close(): no epoch may be admitted
-        self._term = self._first = self._epoch = 0  # the session's term and first epoch, and the epoch in progress
+        self._term = self._epoch = 0  # the session's term, and the epoch in progress
         self._closed = self._seen = 0  # the highest write log epoch among the committed writes, and among all
         self._regions = ResyncTracker({})  # the session's
         self._large_resync = False  # the uncommitted epoch includes a resync of more than the journal holds
@@ -204,8 +204,8 @@ class GuestDisks:
         return self._store is None and stored is not None and stored.state is DiskState.INCONSISTENT
 
     def poll_superblock(self) -> None:
-        """Check in the closed journal whether another process, such as a forced failover, has ended an interrupted
-        resync of the volumes. If so, update status().
+        """Reread the superblock of the closed journal, to check whether another process, such as a forced failover, has
+        ended an interrupted resync of the volumes. If so, update status().
         """
         stored = self._stored
         with suppress(OSError, StateError):  # the next session reports it
@@ -382,10 +382,13 @@ class GuestDisks:
 
     @property
     def synced_epoch(self) -> int:
-        """The last epoch of the session that has changed a disk and is synced to the volumes; 0: there is none."""
+        """The last epoch of the current term that has changed a disk and is synced to the volumes; 0: there is none.
+
+        It can stem from an earlier session, so that a restarted primary receives it even if its guest writes nothing.
+        """
         left = self._stored  # the primary waits for the flush at the end of the session
         synced = left.epoch if self._epoch and left and left.state is DiskState.CONSISTENT else self.synced
-        return synced.number if synced and synced.term == self._term and synced.number >= self._first else 0
+        return synced.number if synced and synced.term == self._term else 0
 
     def status(self) -> ReplicaDiskStatus | None:
         """Return what `checkpointd status` shows of the guest's disks here; None: there are none."""
@@ -443,13 +446,14 @@ class GuestDisks:
         confirm: _Confirm = lambda volumes: None,
         approve: Callable[[bool], object] = lambda mismatch: None,
     ) -> None:
-        """Open the volumes for a session, unless they are open. Raises VolumeError unless `proof` covers the volumes,
-        and StateError or HypervisorError for other failures.
+        """Open the volumes for a session, unless they are open. `proof` shows that their present data may be
+        overwritten. Raises VolumeError unless it covers them, and StateError or HypervisorError for other failures.
 
-        `untouched`: only the secondary has written to the volumes since the last session. `booted`: the guest last ran
-        from them. `confirm` and `approve` may raise to refuse the session. `confirm` gets the open volumes before the
-        journal is replayed or reset. `approve` is called after that and before any data is overwritten. Its argument is
-        true if a volume does not match the journal.
+        `untouched`: only the secondary has written to the volumes since the last session; otherwise the journal is
+        reset, and they need a resync. `booted`: the guest last ran from them, so that resync keeps an undo log.
+        `confirm` and `approve` may raise to refuse the session. `confirm` gets the open volumes before the journal is
+        replayed or reset. `approve` is called after that and before any data is overwritten. Its argument is true if a
+        volume does not match the journal.
         """
         self._accepting = False
         if self._error:
@@ -477,7 +481,7 @@ class GuestDisks:
                 proof.require(opened.path, opened.source)
             confirm(self.opened)
             approve(False)
-        self._term, self._first, self._epoch = term, first_epoch, 0
+        self._term, self._epoch = term, 0
         self._closed = self._seen = 0
         self._large_resync = False
         self._handed_over_epoch = self._final_pending = None
@@ -550,6 +554,7 @@ class GuestDisks:
         if failure := self._error or self.volume_problem:
             raise DiskFailedError(str(failure))
         self._point, self._committed_point = point or self._point, self._committed_point or point
+        copying = bool(resync or self._regions.missing_bytes)
         try:
             if point:
                 self._regions.check(point)
@@ -574,7 +579,7 @@ class GuestDisks:
         except TooLargeError:
             if not no_replica:
                 raise
-            self._write_resync(store, frames, final=final)
+            self._write_resync(store, frames, final=final, copying=copying)
         except DiskError as error:
             self._error = error
             raise
@@ -633,9 +638,10 @@ class GuestDisks:
         self._account(store.spool, self._writes(frames), final=final)
         self._resize_reservation(store)
 
-    def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
+    def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool, copying: bool) -> None:
         """Queue a part's writes for a direct resync, which bypasses the journal, and start that resync if necessary.
-        The final part completes it, and so makes the volumes consistent.
+        The final part completes it, and so makes the volumes consistent. `copying`: regions were missing before this
+        part. The part with the last of them empties the queue, so that no client waits for that at the final part.
         """
         reserved = self._resize_reservation(store, sum(map(len, frames)))
         if store.unsynced and not reserved:
@@ -649,8 +655,8 @@ class GuestDisks:
                 store.begin_resync(self._committed_point)
             self.baselines.will_write(writes.spans())
             self._account(lambda new: store.queue_resync(new, self._point), writes, final=final)
-            if not reserved:
-                store.sync()  # now, because these writes may not wait in memory
+            if not reserved or (copying and not self._regions.missing_bytes):
+                store.sync()  # without a reservation, these writes may not wait in memory
             if final:
                 store.finish_resync(EpochId(self._term, self._epoch))
                 self.baselines.resynced()
@@ -708,7 +714,9 @@ class GuestDisks:
         )
 
     def _resize_reservation(self, store: DiskStore, more: int = 0) -> bool:
-        """Reserve the memory that the store uses, plus `more`. Returns False if the budget is exhausted."""
+        """Resize this guest's memory reservation to the bytes of writes that wait in `store`, plus `more`. Return False
+        if the budget that all guests share is exhausted.
+        """
         with self._sizing:
             return self._memory.resize(store.waiting + more if store is self._store else 0)
 
@@ -755,7 +763,7 @@ class GuestDisks:
         """Flush all committed writes before the guest is started from `epoch`. Return the last epoch that has changed
         the volumes; None: the guest has no disks. Raises StateError.
 
-        `merged`: the guest is the secondary VM, whose overlay merge() has written.
+        `merged`: the failover continues the secondary VM. Otherwise volumes with its merged overlay are refused.
         """
         if not self._disks:
             return None
@@ -894,7 +902,9 @@ class GuestDisks:
         untouched: bool,
         booted: bool = False,
     ) -> DiskStore:
-        """Open the journal and the volumes exclusively. See begin() for the options. Raises StateError, VolumeError."""
+        """Open the journal and the volumes exclusively, replay or reset the journal, and return their DiskStore. The
+        arguments are those of begin(). Raises StateError, VolumeError.
+        """
         with ExitStack() as undo:
             volumes = {}
             for disk, size in info.disks.items():
@@ -940,8 +950,9 @@ class GuestDisks:
 
 
 def _resize_journal(path: Path, area: int, calls: PendingCalls) -> None:
-    """Atomically replace a closed journal, if there is one, by a copy with areas of at least `area` bytes. Raises
-    StateError and OSError, also if stored writes do not fit. A crash leaves a valid journal of either size.
+    """Atomically replace a closed journal, if there is one, by a copy whose two areas for batches have at least `area`
+    bytes each. Raises StateError and OSError, also if stored writes do not fit. A crash leaves a valid journal of
+    either size.
     """
     area = -(-area // BLOCK) * BLOCK
     if not path.exists() or path.stat().st_size == AREAS + 2 * area:

@@ -217,7 +217,9 @@ class GuestDriver:
         return self._liveness if self._liveness.is_on(scope) else None
 
     def may_need_fence(self, since_ns: int) -> bool:
-        """Return whether the primary's host may yet need a fence. A message before `since_ns` does not rule it out."""
+        """Return whether a failover of this guest may yet have to fence the primary's host. That host counts as up only
+        if the primary has sent a message after `since_ns`.
+        """
         return self.machine.may_need_fence(recent_contact=self._liveness.contact_since(since_ns))
 
     def replica_facts(self, domain: str) -> ReplicaFacts:
@@ -385,7 +387,9 @@ class GuestDriver:
         return ev.StorageStalled(self._session, str(stall), delays_ack=False) if stall.hung else None
 
     def on_handover(self, peer: Peer, header: Header, fault: Fault | None) -> bool:
-        """Handle a HANDOVER of any session. Return False if the caller has to answer it from the ownership record."""
+        """Pass a HANDOVER of any session to the state machine, and reply with its outcome. Return False if the caller
+        has to reply from the ownership record. `fault`: that of the primary's host, if this is a yield.
+        """
         if not self.machine.handover:
             failpoints.point("secondary.handover")
             self._handover_ns = self._clock()
@@ -406,7 +410,9 @@ class GuestDriver:
             self._run_event(self._handle, aborted)
 
     def on_bad_frame(self, peer: Peer, text: str) -> None:
-        """Suspend the session after a malformed frame, described by `text`, if `peer` is one of its connections."""
+        """Handle a malformed frame, described by `text`, if `peer` is a connection of the session. The replica is kept,
+        and no epoch is accepted until the primary has repeated its HELLO.
+        """
         if self.machine.session.number is not None and peer in (self._connections.peer, self._connections.bulk_peer):
             self.handle(ev.ProtocolFault(self._session, text))
 
@@ -605,7 +611,10 @@ class GuestDriver:
             self._on_state_change(before, machine.state)
 
     def _prepare(self, event: ev.SecondaryEvent) -> ev.SecondaryEvent:
-        """Return `event`, completed for the state machine, after applying its side effects, such as on metrics."""
+        """Return `event` for the state machine. ProbeDone gets the age of the last message from another engine on the
+        primary's host. As side effects, FenceDone is counted and schedules a check of the fence, and a StartFailed that
+        has lost the replica discards the received parts.
+        """
         match event:
             case ev.ProbeDone():
                 return replace(event, neighbour_age=self._liveness.neighbour_age())
@@ -704,7 +713,8 @@ class GuestDriver:
         self._content_request = None
         self._failover.execute(ev.ClearFailoverRecord())  # the guest runs, so an interrupted failover is obsolete
         self._receiver.has_pages |= self._host.retentions.has(self.uuid)
-        self._jobs.replica.submit(self._open_session, hello, peer.address, has_image=self._receiver.has_pages)
+        if not step.postponed:
+            self._jobs.replica.submit(self._open_session, hello, peer.address, has_image=self._receiver.has_pages)
         self._monitor.start_session(hello.info, peer.address, needs_fence=self.machine.arbiter.needs_fence)
 
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
@@ -826,7 +836,9 @@ class GuestDriver:
         self._jobs.replica.submit(self._worker.disks.load_stored_state, record.name, record.replicas)
 
     def may_exit(self, *, may_request: bool) -> bool:
-        """Send ExitRequested to the state machine, and return whether this guest allows the daemon to exit."""
+        """Send ExitRequested to the state machine, and return whether this guest allows the daemon to exit.
+        `may_request`: the machine may ask the primary to invalidate the replica, so that the daemon can exit.
+        """
         self.handle(ev.ExitRequested(self._clock(), may_request))
         return self.machine.may_exit(timed_out=self.is_obsolete)
 
@@ -854,8 +866,7 @@ class GuestDriver:
     @property
     def session(self) -> tuple[Peer, messages.Hello] | None:
         """The connection and the HELLO of the last session."""
-        peer, hello = self._connections.peer, self._connections.hello
-        return (peer, hello) if peer and hello else None
+        return self._connections.session
 
     def disconnect(self) -> None:
         """Disconnect this driver from the event queue, so that the results of all its jobs are dropped."""
@@ -867,8 +878,8 @@ class GuestDriver:
         self._liveness.on_message()
 
     def stop(self) -> int | None:
-        """Complete the jobs and join the threads, but leave the worker and its replica open. Return the worker's
-        `intact_epoch`. Call disconnect() first. Blocks. Errors are logged.
+        """Complete the guest's jobs and join its threads, but leave the replica open for another driver. Return the
+        epoch that the replica is known to hold intact, if any. Call disconnect() first. Blocks. Errors are logged.
         """
         for step in (
             self._receiver.commit_acked,
@@ -913,7 +924,9 @@ def _code_of(problem: Problem | None) -> str | None:
 
 
 def _opened(session: int, result: ev.SecondaryEvent | messages.ContentRequest | None) -> GuestEvent:
-    """Return the event for the `result` of opening a session's disks and replica. None means success."""
+    """Return the event for the `result` of opening a session's disks and replica. None means success, and a
+    ContentRequest that the primary must first be asked for checksums of its volumes.
+    """
     if isinstance(result, messages.ContentRequest):
         return ReplyReady(session, result)
     return result or ev.SessionOpened(session)

@@ -33,6 +33,11 @@ class Connections:
         self._last_record = machine.record  # at the last HELLO
         self._pending: dict[int, tuple[Peer, messages.Hello]] = {}  # unanswered HELLOs by session
 
+    @property
+    def session(self) -> tuple[Peer, messages.Hello] | None:
+        """The connection to the primary of the most recent session, and its HELLO. None before the first session."""
+        return (self.peer, self.hello) if self.peer and self.hello else None
+
     def owns(self, key: bytes, session: int, term: int) -> bool:
         """Return whether `session` of `term` is the current session, and the peer with the public `key` opened it."""
         if self.hello is None or self.peer is None or not self._is_open(self.hello):
@@ -44,7 +49,9 @@ class Connections:
         return hello.session == self._machine.session.number and not self._machine.muted
 
     def on_hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
-        """Keep a HELLO until it is answered, and return its event."""
+        """Store a HELLO and its connection for the later reply, and return the HelloReceived event. That event includes
+        how the sender's guest relates to this host's replica and `record`, such as a split brain.
+        """
         if self._machine.session.number is None:  # a later record has ended the last session
             self.peer = None
         repeated = hello.session in self._pending
@@ -125,7 +132,7 @@ class Connections:
             self._server.send_ack(self.bulk_peer, ack, session=self.hello.session, term=self.hello.term)
 
     def reply(self, step: ev.PlainReply) -> None:
-        """Send the message for a state machine's instruction to the session's primary."""
+        """Convert the state machine's instruction `step` to a control message, and send it to the session's primary."""
         if self.hello:
             self.send(translation.to_message(step, self.hello.session))
 

@@ -13,6 +13,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from checkpointd.secondary.guest.event_queue import GuestJobs
 from checkpointd.secondary.guest.fencer import Fencer
@@ -87,9 +88,13 @@ class FailoverDriver:
                 self._fence_cancelled.set()
             case ev.StoreClaim():
                 jobs.replica.submit(self._prepare_claim, step)
-            case ev.CancelPromotion():
+            case ev.CancelPromotion(interrupts=False):
                 jobs.replica.submit(self._prepare_cancellation, step)
-            case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord():
+            case ev.AdoptRecord() if step.successor.cause is Cause.RELINQUISH:
+                self._worker.failover_log.forbid_start(self._uuid)
+                jobs.replica.submit(self._worker.failover_log.allow_start, self._uuid)
+                jobs.record.submit(self._store, machine.record, step)
+            case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord() | ev.CancelPromotion():
                 jobs.record.submit(self._store, machine.record, step)
             case ev.StartGuest(_, secondary_vm=secondary_vm, may_boot=may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
@@ -104,7 +109,7 @@ class FailoverDriver:
     def on_write_prepared(self, event: WritePrepared) -> ev.RecordFailed | None:
         if event.problem is not None:
             return ev.RecordFailed(event.write, event.problem, self._host.clock())
-        if event.write == self._machine.writing:  # otherwise its term has ended meanwhile
+        if event.write == self._machine.writing:  # otherwise it was cancelled, or its term has ended
             self._jobs.record.submit(self._store, self._machine.record, event.write)
         return None
 
@@ -116,7 +121,7 @@ class FailoverDriver:
         return self._fencer.fence(attempt, term, epoch, since_ns, returned=cancelled.is_set)
 
     def _prepare_claim(self, claim: ev.StoreClaim) -> WritePrepared:
-        """Bring the volumes to the state of the copy to promote. After the claim, the guest may boot from them."""
+        """Make the volumes match the copy that the failover will promote. After the claim, the guest may use them."""
         result = self._worker.flush_vm_disks() if claim.secondary_vm else self._worker.flush_disks()
         if isinstance(result, ev.SecondaryVmEnded):
             return WritePrepared(claim, f"The secondary VM has ended: {sentence(result.text)}", result)

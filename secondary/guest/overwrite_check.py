@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.proof import LossProof
+from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, ContentReport, Extents, Integrity
 from checkpointd.devices.block.volume import set_label
@@ -77,9 +78,9 @@ class OverwriteCheck:
         try:
             found = self.probe(record, paths, disks)
         except (VolumeError, OSError):
-            return [VolumeProbe(each.disk, each.path, each.identity) for each in listed if not consent.is_valid(each)]
+            found = [VolumeProbe(each.disk, each.path, each.identity) for each in listed if not consent.is_valid(each)]
         # An inactive or unmounted volume still has its data.
-        return [replace(each, blank=each.blank and each.identity != "") for each in found]
+        return [replace(each, blank=each.blank and each.identity != "", unreadable=_is_dead(each)) for each in found]
 
     def begin(
         self, hello: Hello, address: str, disks: GuestDisks, content: Mapping[str, ContentReport]
@@ -239,6 +240,15 @@ class OverwriteCheck:
             self._records.update(self._uuid, listed)
 
 
+def _is_dead(volume: VolumeProbe) -> bool:
+    """Return whether a volume cannot be read. False if its journal still supplies the evidence for a comparison."""
+    with suppress(OSError):
+        if volume.evidence.integrity is not Integrity.INTACT:
+            write_evidence.sample(Path(volume.path), [(0, write_evidence.SAMPLE_BYTES)])
+        return False
+    return True
+
+
 def _require_unused(volumes: Sequence[VolumeProbe], disks: GuestDisks | None) -> None:
     held = disks.paths.values() if disks else ()
     for volume in volumes:
@@ -268,8 +278,9 @@ def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
 
 
 def _kept_content(record: Ownership, volume: VolumeProbe, source: Lineage) -> VolumeContent:
-    """Return what kind of data `record` lists for a volume that a resync from `source` may overwrite. Return UNKNOWN,
-    so that the resync compares all regions, if the overwrite is allowed only because the volume is discarded or blank.
+    """Return the kind of content to keep in `record` for a volume that a resync from `source` may overwrite. This is
+    the listed kind, unless the overwrite is allowed only because the volume is discarded or blank. It is then UNKNOWN,
+    which makes the resync compare all regions.
     """
     content = _content(record, volume)
     only_blank = volume.blank and containment.ancestry(record.generations, source.generations)

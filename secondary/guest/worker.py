@@ -100,7 +100,7 @@ class ReplicaWorker:
         self.buffer = buffer
         self._space = PrecopySpace(buffer.precopy, spill_dir, buffer.parts.progressed)
         self._restorer = restorer
-        self._failover_log = failover_log
+        self.failover_log = failover_log  # shared with the restorer
         self._uuid = uuid
         self._exporter = exporter
         self._clock = clock
@@ -187,7 +187,9 @@ class ReplicaWorker:
         return self.open_disks(hello, address, {})
 
     def _prepare_replica(self, info: DomainInfo) -> None:
-        """Discard an earlier session's pre-copy pages, and close its replica if the guest's number of pfns differs."""
+        """Prepare the existing replica, if any, for a new session: discard its buffered pre-copy pages, and close it if
+        `info` has a different number of pfns.
+        """
         if self._replica is not None:
             self._replica.discard_precopy()
             self._replica.max_pages = info.max_pages
@@ -420,7 +422,9 @@ class ReplicaWorker:
         self._restorer.purge(self._uuid)
 
     def close_disks(self, ended: EndReason | None = None) -> Problem | None:
-        """Flush and close the disks of a dropped replica. After a problem, this may be called again."""
+        """Flush and close the disks of a dropped replica. Return None, or the problem, after which this may be called
+        again. `ended`: how the guest has shut down, if its last writes have arrived and are to be committed too.
+        """
         try:
             final = self.disks.end(ended)
         except StateError as error:
@@ -466,7 +470,7 @@ class ReplicaWorker:
             if self._replica is None or self._committed is None:
                 return StartFailed("the replica is gone", self._clock())
             info = self._committed.info.in_term(term)
-            if self._failover_log.records.load(self._uuid).has_booted_since(term):
+            if self.failover_log.records.load(self._uuid).has_booted_since(term):
                 self._close_vm()
                 self._close_replica()
                 self._memory_lost = booted_meanwhile(info.name)
@@ -522,7 +526,7 @@ class ReplicaWorker:
             if permitted:
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
                 # The start gate refuses a guest that can still be relinquished.
-                self._failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
+                self.failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
                 failpoints.point("secondary.before-boot")
                 return GuestStarted(self._restorer.boot(info), booted=True)
         except (CheckpointdError, OSError) as error:
@@ -536,7 +540,7 @@ class ReplicaWorker:
         """Complete an interrupted failover, if the last acked epoch is certain to be intact."""
         self._retentions.free([self._uuid])  # a boot may follow
         try:
-            record = self._failover_log.load(self._uuid)
+            record = self.failover_log.load(self._uuid)
             if record is None:
                 text = "the failover record has been removed. Restart the secondary."
                 return StartFailed(text, self._clock())
@@ -581,7 +585,7 @@ class ReplicaWorker:
             )
 
     def _export(self) -> None:
-        """Export the replica for --keep-images. An error is only logged."""
+        """Write the committed replica to a file in the --keep-images directory, if that is set. Errors are logged."""
         if self._exporter is None or self._replica is None or self._committed is None:
             return
         try:

@@ -90,7 +90,7 @@ class MessageReceived(SessionEvent):
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived(SessionEvent):
-    """The primary has sent a HEARTBEAT with these fields. This event follows the message's MessageReceived."""
+    """The primary has sent a HEARTBEAT. The driver reports MessageReceived for the same message first."""
 
     count: int
     sent_ns: int
@@ -268,6 +268,11 @@ class GuestPolled:
 
 
 @dataclass(frozen=True, slots=True)
+class BootRequested:
+    """The former owner of a pair's guest has lost its domain, and asks to boot it. Its disks contain this host's."""
+
+
+@dataclass(frozen=True, slots=True)
 class BootPermitted:
     """The secondary is about to reply to a host's start gate that it has no replica, so the guest may boot there."""
 
@@ -334,6 +339,7 @@ SecondaryEvent = (
     | InvalidateReceived | EndReceived | EngineLostReceived | OutputMatched | HelloReceived | EpochAborted
     | CommitFailed | ReplicaDamaged | SwitchoverRequested | HandoverReceived | DisksFlushed | GuestStarted | StartFailed
     | GuestPolled | BootPermitted | EvictionRequested | OverrideRequested | ExitRequested | FitnessChanged
+    | BootRequested
     | HelloDuringExit | SecondaryVmEnded | RecordStored | RecordFailed
 )  # fmt: skip
 
@@ -347,6 +353,7 @@ class BeginSession:
 
     session: int
     request: tuple[Peer, Hello] | None = field(default=None, compare=False, repr=False)  # of its HelloReceived
+    postponed: bool = False  # leave the disks and the replica as they are, until another BeginSession
 
 
 @dataclass(frozen=True, slots=True)

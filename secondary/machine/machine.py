@@ -58,9 +58,10 @@ from checkpointd.secondary.machine.states import (
     MachineState,
     SessionState,
 )
+from checkpointd.secondary.machine.takeover import TakeoverTimers
 from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util import failpoints
-from checkpointd.util.fitness import Resource
+from checkpointd.util.fitness import NO_EVIDENCE, Resource
 from checkpointd.util.problem import Problem, ProblemCode
 
 # ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
@@ -145,6 +146,8 @@ class SecondaryMachine(MachineState):
         if not self.suspect and (violation := invariants.violation(self)):
             assert not failpoints.strict(), violation
             self._on_violation(violation)
+        if self.takeover.is_boot_due:
+            self._relinquish()
         self._execute(self.arbiter.advance(self.report))
         if self.state is SecondaryState.CLAIMING and self.settled:
             self._store_claim()
@@ -158,7 +161,7 @@ class SecondaryMachine(MachineState):
         return self.up_to_date.filter(self._out)
 
     def _dispatch(self, event: ev.SecondaryEvent) -> None:
-        """Handle a new or deferred event."""
+        """Pass an event to the handler for its type. An event of another session than the current one is ignored."""
         if isinstance(event, ev.SessionEvent) and (event.session != self.session.number or self.muted):
             return
         match event:  # the frequent ones first
@@ -222,6 +225,9 @@ class SecondaryMachine(MachineState):
                 self._change_arbiter(record)
             case ev.RecordLoaded() | ev.ProbeDone() | ev.FenceDone() | ev.ClaimRequested() | ev.PeerRebooted():
                 self._report(event)
+            case ev.BootRequested():
+                if self.has_claimed or self.state is SecondaryState.PEER_LOST:
+                    self.takeover.on_boot_request()
             case ev.BootPermitted(sender):
                 self._on_boot_permitted(sender)
             case ev.OverrideRequested() if self.can_force:
@@ -280,6 +286,8 @@ class SecondaryMachine(MachineState):
             self.claim = None
         if not self.has_claimed:
             self.failure = self.retry_ns = None
+        if not (self.has_claimed or state is SecondaryState.PEER_LOST):
+            self.takeover = TakeoverTimers(self.takeover.now_ns)
 
     def _defer(self, event: ev.SecondaryEvent) -> None:
         """Postpone an event until _replay_deferred(). Only the latest of each type is kept, but every PartComplete."""
@@ -334,6 +342,8 @@ class SecondaryMachine(MachineState):
             self._on_engine_alive()
             if self.session.epochs is EpochAcceptance.SUSPENDED and self.state in REPLICATING:
                 self.session.epochs = EpochAcceptance.ACCEPTED
+            if self.session.postponed and self.is_opening:
+                self._open_if_due(hello)
             self._reply(ev.SendHelloAck(hello.session, self.session.acked, self.session.replica_epoch))
             self._request_resync()
         elif hello.shortage and self.is_idle:
@@ -347,6 +357,7 @@ class SecondaryMachine(MachineState):
         session = self.session
         self._on_primary_returned(sent_replica=False)
         self.peer.on_new_session()
+        self.peer_fitness = NO_EVIDENCE  # it was reported in an earlier session
         self._reported_damage.clear()
         self._report(a.SessionStarted())
         session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
@@ -362,9 +373,24 @@ class SecondaryMachine(MachineState):
             self._require_resync(problems.UNKNOWN_SESSION)
         if self.state is not SecondaryState.STANDBY:
             self._enter(SecondaryState.SYNCING, problems.FULL_SYNC)
-        self._emit(ev.BeginSession(hello.session, hello.request))
+        # The replica may be the better copy, until a heartbeat of this session shows that the owner's storage works.
+        session.postponed = hello.needs_setup and hello.lossless and self._would_lose_replica
+        self._emit(ev.BeginSession(hello.session, hello.request, postponed=session.postponed))
         session.delayed_replies = {} if hello.needs_setup else None
         self._reply(ev.SendHelloAck(hello.session, session.acked, session.replica_epoch))
+
+    def _open_if_due(self, hello: ev.HelloReceived) -> None:
+        """Open the disks of a postponed session, unless that would drop a replica that may be the better copy."""
+        if self.is_idle:  # the session has ended, and nothing would close the disks
+            self.session.delayed_replies = None
+        elif (self.peer_fitness.storage.ok and not hello.awaits_storage) or not self._would_lose_replica:
+            self.session.postponed = False
+            self._emit(ev.BeginSession(hello.session, hello.request))
+
+    @property
+    def _would_lose_replica(self) -> bool:
+        """Whether a new session would destroy the replica: its disks cannot open, as the state directory has failed."""
+        return self.session.replica_epoch is not None and self.fitness.state_directory.failed
 
     def _on_term_adopted(self, term: int) -> None:
         """Switch to the later `term` of a HELLO, now that it is stored, and drop the replica, which is obsolete."""
@@ -406,7 +432,9 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Commit(part.epoch, write_ahead=part.needs_journal))
 
     def _send_ack(self) -> None:
-        """Send the last epoch's ack once its disk writes are durable, and the up-to-date flag is set if required."""
+        """Send the pending ack of the last epoch, if its disk writes are durable and no claim has begun. If the arbiter
+        may boot the guest from this host's disks, the ack also waits until the up-to-date flag is stored.
+        """
         session = self.session
         if session.unsent_ack is None or session.awaits_journal or self.is_past_claim:
             return
@@ -419,7 +447,9 @@ class SecondaryMachine(MachineState):
         self._emit(ev.Alarm(problem))
 
     def _awaits_commit(self, epoch: int, *, failed: bool) -> bool:
-        """Return whether the commit of `epoch` is still awaited. An abandoned one counts only if it has `failed`."""
+        """Return whether to act on the result of committing `epoch`, which is so if that commit is pending. One that
+        was abandoned after a violated invariant counts only if it has `failed`, and the old guest may still run.
+        """
         old_guest_stopped = self.state in STARTING or (self.claim is not None and self.claim.proof != "")
         return epoch in self.pending or (failed and epoch in self.session.abandoned and not old_guest_stopped)
 
@@ -463,7 +493,9 @@ class SecondaryMachine(MachineState):
     def _invalidate(
         self, reason: Problem, *, retain: bool = False, ended: EndReason | None = None, has_last_writes: bool = False
     ) -> None:
-        """Drop the replica, so that it is never promoted. `retain` and `ended` are those of ev.DropReplica."""
+        """Drop the replica, so that it is never promoted. `retain`: keep its pages for the next full sync. `ended`: how
+        the guest has shut down, if its last disk writes are to be flushed. `has_last_writes`: keep the up-to-date flag.
+        """
         self._report(a.ReplicaDropped())
         self.override = None
         self._suspend_epochs()
@@ -616,7 +648,9 @@ class SecondaryMachine(MachineState):
             self._emit(ev.SendHeartbeatAck(event.count, event.sent_ns))
 
     def _on_contact(self, *, new_engine: bool) -> None:
-        """Handle a sign of life: cancel a `failover --force` before its claim, and notify the arbiter during a hold."""
+        """Handle a sign of life from the primary's host: cancel a `failover --force` whose claim has not begun, and
+        during a hold notify the arbiter, which may cancel its fence. `new_engine`: the message was a new HELLO.
+        """
         if not self.has_claimed:
             self.override = None
         if self.held:
@@ -632,7 +666,9 @@ class SecondaryMachine(MachineState):
         self._on_primary_returned(sent_replica=sent_replica)
 
     def _on_primary_returned(self, *, sent_replica: bool) -> None:
-        """Cancel a failover, except in a hold, because the primary is back. Resync if the replica may be corrupt."""
+        """Cancel a failover, except in a hold, because the primary is back. Resync if the replica may be corrupt.
+        `sent_replica`: the replica is from this same engine, so the arbiter may count it as current again.
+        """
         self.peer.engine_reported_lost, self.override = False, None
         self._report(a.EngineAlive(sent_replica))
         if self.held:
@@ -653,6 +689,7 @@ class SecondaryMachine(MachineState):
 
     def _on_tick(self, tick: ev.Tick) -> None:
         self.peer.tick(tick.now_ns, tick.unreachable_ns)
+        self.takeover.tick(tick.now_ns, in_attempt=self.in_attempt)
         if self.retry_ns is not None and tick.now_ns >= self.retry_ns:
             self.retry_ns = None
         if (retry_ns := self.up_to_date.retry_ns) is not None and tick.now_ns >= retry_ns:
@@ -697,21 +734,44 @@ class SecondaryMachine(MachineState):
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
         """Handle a HANDOVER: record that the old guest is paused, so that the arbiter orders a claim. If the replica
-        may be corrupt or outdated, drop it instead. After a failed start, report the switchover as failed.
+        may be corrupt or outdated, drop it instead. Relinquish a guest that cannot start. The primary repeats HANDOVER.
         """
-        if self.held or self.writing or self.state in (SecondaryState.CLAIMED, SecondaryState.PROMOTING, *PROMOTED):
-            return  # the primary repeats its message
         if self.has_claimed:
-            term = self.term - 1 if self.failed_over else self.term
-            same = event.term == term and (self.committed is None or event.epoch == self.session.handover)
-            is_only_sound_copy = event.fault is not None and event.fault.resource is Resource.STORAGE
-            if same and self.failure and not (self.suspect or is_only_sound_copy):
-                self._report(a.SwitchoverFailed(event.term, event.epoch))
+            same = self.committed is None or event.epoch == self.session.handover
+            if same and event.term == self._claimed_term:
+                self._relinquish(event)
         elif event.in_session and event.epoch == self.session.replica_epoch:
+            if self.held or self.writing or self.state in PROMOTED:
+                return
             if self.defects:  # the old guest is the better copy
                 self._reject_replica(self.defects[0])
             else:
                 self.session.handover, self.session.handover_fault = event.epoch, event.fault
+                self._relinquish(event)
+
+    @property
+    def _claimed_term(self) -> int:
+        return self.term - 1 if self.failed_over else self.term
+
+    def _relinquish(self, handover: ev.HandoverReceived | None = None) -> None:
+        """Begin to return the guest to its former owner, if the last attempt to start it has failed or is blocked. That
+        host has sent `handover`, or else has asked to boot the guest. Whether the guest may already have run here is
+        decided when the cancellation is stored.
+        """
+        is_blocked = self.is_blocked(loses_memory=handover is None)
+        if not self.may_relinquish or not (is_blocked or (self.failure and not self.in_attempt)):
+            return
+        if self.has_claimed and self.failure is None:
+            self._fail(problems.START_HANGS, self.retry_ns)
+        if handover and handover.fault and handover.fault.resource is Resource.STORAGE:
+            return  # the replica may be the only sound copy
+        if self.has_claimed:
+            self.takeover.on_cancellation()
+            # This replaces a StoreClaim whose volumes are still being synced, and the driver then never stores that.
+            epoch = handover.epoch if handover else None
+            self._write(ev.CancelPromotion(self._claimed_term, epoch, interrupts=is_blocked))
+        else:
+            self._reject_replica(problems.relinquished(problems.START_HANGS))
 
     # ------------------------------------------------------------ the arbiter
 
@@ -738,7 +798,7 @@ class SecondaryMachine(MachineState):
                         self._fail(defect, self.retry_ns)
                 case a.Obey(record):
                     self._obey(record)
-                case ev.AdoptRecord() | ev.CancelPromotion():
+                case ev.AdoptRecord():
                     self._write(command)
                 case _:
                     self._emit(command)
@@ -759,13 +819,15 @@ class SecondaryMachine(MachineState):
         self._replay_deferred()  # which refuses it
 
     def _store_claim(self) -> None:
-        """Store the claim. If the replica may by now be corrupt or outdated, wait for `failover --force` instead."""
+        """Have the driver store this host's claim in the ownership record. If the replica may by now be corrupt or
+        outdated, wait for `failover --force` instead.
+        """
         if (defect := self.defect) and not self.overridden:
             self._fail(defect, retry_ns=None)
             return
         assert self.claim is not None, "the state is `claiming`"
         assert self.committed is not None, "a claim requires an acked epoch"
-        fault = self.yielded_for
+        fault, self.takeover.attempt_ns = self.yielded_for, None
         self._write(
             ev.StoreClaim(
                 self.term,
@@ -806,7 +868,7 @@ class SecondaryMachine(MachineState):
             self.up_to_date.stored(write)
             self._obey(record)  # the agent may have stored a claim first
             self._send_ack()
-        elif isinstance(write, ev.CancelPromotion):
+        elif isinstance(write, ev.CancelPromotion) and not record.has_claim:  # the claim's write may have come first
             self._on_cancelled(record)
         elif record.term > self.term or self.claim is None:
             self._obey(record)
@@ -843,10 +905,11 @@ class SecondaryMachine(MachineState):
         self._replay_deferred()
 
     def _on_cancelled(self, record: Ownership) -> None:
-        """Drop the replica after a failed switchover, if `record` shows a cancelled promotion or no stored claim."""
+        """Drop the replica after a failed takeover, if `record` shows a cancelled promotion or no stored claim."""
         if record.is_promotion_cancelled or (record.copy is Copy.STALE and not record.has_claim):
-            assert self.failure is not None, "only a failed switchover is cancelled"
-            reason = problems.relinquished(self.failure)
+            reason = problems.relinquished(self.failure or problems.START_HANGS)
+            if record.failover and not record.is_promotion_cancelled:  # of the fence
+                self._emit(ev.ClearFailoverRecord())
             self._enter_term(record)
             self._invalidate(reason)
             self._emit(ev.Alarm(reason))
@@ -872,6 +935,7 @@ class SecondaryMachine(MachineState):
     def _enter_term(self, record: Ownership) -> None:
         self.record, self.term, self.next_epoch = record, record.term, max(self.next_epoch, record.next_epoch)
         self.writing = self.override = self.failure = self.retry_ns = None
+        self.takeover.attempt_ns, self.takeover.next_cancel_ns = None, 0
         self.up_to_date = UpToDateFlag(is_set=record.up_to_date)
 
     def _close_session(self, reason: Problem, *, retain: bool = False) -> None:
@@ -893,6 +957,7 @@ class SecondaryMachine(MachineState):
     def _promote(self, reason: Problem | None) -> None:
         """Start the guest, whatever defect has appeared since the claim: the replica is the only copy of its memory."""
         self._enter(SecondaryState.PROMOTING, reason)
+        self.takeover.attempt_ns = None
         if self.committed is None:
             self._emit(ev.ResumeFailover())
         else:

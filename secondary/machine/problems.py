@@ -133,6 +133,13 @@ def invariant_violated(what: str) -> Problem:
 # ---------------------------------------------------------------- failover
 
 
+START_HANGS = Problem(
+    "promotion-failed",
+    "The start of the guest hangs, or this host's storage has failed. The guest is not running here.",
+    "Check this host's storage and toolstack (`dmesg`, `lvs`, `xl list`).",
+)
+
+
 def relinquished(cause: Problem) -> Problem:
     return Problem(
         "relinquished",

@@ -12,9 +12,10 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.arbiter import Claim, FailoverPolicy, Standby
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.problems import OVERRIDE_EXPIRED
-from checkpointd.ha.standby.record_writes import RecordWrite
+from checkpointd.ha.standby.record_writes import RecordWrite, StoreClaim
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
+from checkpointd.secondary.machine.takeover import TakeoverTimers
 from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util.fitness import NO_EVIDENCE, Fault
 from checkpointd.util.problem import Problem
@@ -68,6 +69,7 @@ class SessionState:
     _: KW_ONLY
     awaits_journal: bool = False  # EpochDurable has not arrived for `unsent_ack`
     lossless: bool = False  # as in the session's HELLO
+    postponed: bool = False  # as in the last BeginSession
     # The guest's domain has ended, and all of its writes have arrived. The disks stay up to date until its next boot.
     has_last_writes: bool = False
     # The guest has shut down cleanly, and its last writes may not be on the volumes yet. INVALIDATED waits for them.
@@ -145,6 +147,7 @@ class MachineState:
         self.writing: RecordWrite | None = None  # in progress; there is one at a time
         self.failure: Problem | None = None  # the last failure of a step between the claim and the guest's start
         self.retry_ns: int | None = None  # when to retry that step; None: it is not delayed
+        self.takeover = TakeoverTimers()
         self.deferred: list[SecondaryEvent] = []  # events that wait for the end of `peer-lost`, a hold or a write
         self.suspect: Problem | None = None  # a violated invariant, because of which the replica may be corrupt
 
@@ -197,7 +200,7 @@ class MachineState:
 
     @property
     def report(self) -> Standby:
-        """A summary of this machine's state, on which the arbiter bases its decisions."""
+        """A summary of this state machine's replica and of its contact with the primary, as input for the arbiter."""
         peer = self.peer
         return Standby(
             state=self.state,
@@ -227,6 +230,32 @@ class MachineState:
     def is_past_claim(self) -> bool:
         """Whether a claim has begun, whether or not the guest has started since."""
         return self.has_claimed or self.state in PROMOTED
+
+    @property
+    def in_attempt(self) -> bool:
+        """Whether a job is syncing the volumes and storing the claim, or is starting the guest."""
+        return self.state is SecondaryState.PROMOTING or isinstance(self.writing, StoreClaim)
+
+    def is_blocked(self, *, loses_memory: bool) -> bool:
+        """Return whether a job that a takeover has to wait for hangs, or depends on storage that has failed.
+        `loses_memory`: the replica is the only copy of the guest's memory, so a slow job gets more time.
+        """
+        if self.in_attempt:
+            return self.fitness.storage.failed or self.takeover.is_attempt_overdue(loses_memory=loses_memory)
+        return self.fitness.storage.failed and bool(self.pending)
+
+    @property
+    def may_relinquish(self) -> bool:
+        """Whether this secondary decides on a relinquish, as in a pair, and nothing forbids it to begin one now."""
+        is_writing = self.writing is not None and not isinstance(self.writing, StoreClaim)
+        is_busy = self.held or is_writing or self.state is SecondaryState.CLAIMED
+        is_due = self.takeover.now_ns >= self.takeover.next_cancel_ns
+        return is_due and not (self.arbiter.needs_agent or self.suspect or is_busy)
+
+    @property
+    def has_relinquished(self) -> bool:
+        """Whether this process has returned the guest without running it, and has had no session since."""
+        return self.state is SecondaryState.INVALIDATED and (self.reason and self.reason.code) == "relinquished"
 
     @property
     def resumes_failover(self) -> bool:
@@ -272,7 +301,7 @@ class MachineState:
 
     @property
     def is_opening(self) -> bool:
-        """Whether the session's volumes are still being checked and opened, so that it may yet be refused."""
+        """Whether a new session's volumes are still being checked and opened, so the session may yet be refused."""
         return self.session.delayed_replies is not None
 
     @property
@@ -328,7 +357,9 @@ class MachineState:
         return self.session.vm_lost or host_problem()
 
     def may_need_fence(self, *, recent_contact: bool) -> bool:
-        """Return whether the primary's host may still have to be fenced for this guest."""
+        """Return whether the primary's host may still have to be fenced for this guest: its arbiter uses a fence, an
+        epoch is committed, and the replica may be the only copy or is relied on by a primary without `recent_contact`.
+        """
         at_risk = self.has_only_copy or (self.needs_invalidation and not recent_contact)
         return self.arbiter.needs_fence and self.committed is not None and at_risk
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +20,10 @@ from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.volume import path_of
 from checkpointd.primary.machine import yield_policy
+from checkpointd.primary.machine.problems import YIELD_UNCONFIRMED
+from checkpointd.util.errors import StateError
+from checkpointd.util.fitness import OK, Evidence, Fitness
+from checkpointd.util.problem import Problem
 from tests.support.harness.processes import until
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
 from tests.support.rigs.small_file_system import filled, small_file_system
@@ -69,6 +74,29 @@ def test_guest_that_has_received_an_error_continues_from_before_it(pair: Pair, m
         monkeypatch.setattr(engine.domain.disks, "retries_errors", False)
         monkeypatch.setattr(engine.domain.disks, "io_error", lambda: volume_problem("the volume", errno.EIO))
         guest.consume("during 1 set journal aborted")
+    await_move(guest, secondary, engine)
+    assert guest.client("after").get("journal").value == "intact"
+
+
+@pytest.mark.slow
+def test_new_engine_on_failed_storage_yields_once_the_standbys_state_directory_works(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guest, secondary, engine = fit(pair)
+    guest.client("before").set("journal", "intact")
+    driver, disks = secondary.driver(guest), type(engine.domain.disks)
+    unfit = Fitness(OK, Evidence.of(Problem("state-directory-failed", "It is read-only.")), OK)
+    with monkeypatch.context() as patch:
+        patch.setattr(driver._fitness, "read", lambda: unfit)
+        patch.setattr(driver._worker._overwrite_check, "begin", Mock(side_effect=StateError("It is read-only.")))
+        until(lambda: driver.machine.fitness == unfit, "the standby's fault")
+        monkeypatch.setattr(disks, "retries_errors", False)
+        monkeypatch.setattr(disks, "io_error", lambda _: volume_problem("the volume", errno.EIO))
+        until(lambda: engine.machine.keeps_replica, "the owner's fault")
+        engine.stop()
+        engine = pair.engine(guest, secondary)
+        until(lambda: driver.machine.session.postponed and driver.machine.peer_fitness.storage.failed, "a heartbeat")
+    until(lambda: engine.machine.yield_obstacle is YIELD_UNCONFIRMED, "the session")
     await_move(guest, secondary, engine)
     assert guest.client("after").get("journal").value == "intact"
 

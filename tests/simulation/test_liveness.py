@@ -9,11 +9,13 @@ from typing import TypeAlias
 
 import pytest
 
+from checkpointd.cluster.machine.placement import Placement
+from checkpointd.ha.term import Cause
 from tests.support.simulation import bugs
-from tests.support.simulation.cluster import Cluster
+from tests.support.simulation.cluster import Cluster, ClusterHost
 from tests.support.simulation.event_loop import TICK, ViolationError
 from tests.support.simulation.liveness import Excuse, LivenessOracle, explore
-from tests.support.simulation.pair import Pair
+from tests.support.simulation.pair import Pair, PairHost
 from tests.support.simulation.schedules import MODES, apply_all
 from tests.support.simulation.world import World
 
@@ -149,6 +151,31 @@ def test_rollback_after_the_repair_of_the_owners_state_directory_is_detected(wri
     apply_all(world, f"quorum regained; power-on b; power-on c; wait {owner_delay}; power-on a; wait 30")
     assert world.host("b").survey().guests[0].split_brain if owner_delay else world.host("a").domain
     apply_all(world, "client active; recover")
+
+
+@pytest.mark.parametrize("seconds", [0.2, 0.5, 0.8])
+def test_restarted_engine_of_an_idle_guest_stores_the_position(seconds: float) -> None:
+    world = Cluster()
+    term = world.etcd.record.term
+    apply_all(world, f"wait {3 + seconds}; client idle; wait 0.3; kill a engine; wait 10")
+    assert world.etcd.record.term == term
+    assert world.host("a").stored_position == world.host("b").journal_epoch
+
+
+def test_restarted_engine_does_not_lower_the_position() -> None:
+    world = Cluster()
+    owner = world.host("a")
+    apply_all(world, "client idle; wait 3")
+    # As after a period of unbuffered output, if the resync is not on the standby's volumes yet.
+    position = owner.stored_position = owner.stored_position._replace(number=owner.stored_position.number + 1)
+    apply_all(world, "kill a engine; wait 10")
+    assert owner.stored_position >= position
+
+
+@pytest.mark.parametrize("repair", ["kill a engine; state-dir a works", "state-dir a works; kill a engine"])
+def test_guest_fails_over_if_the_engine_dies_while_it_cannot_store_the_position(repair: str) -> None:
+    commands = f"{UNRECORDED}; wait 6; client idle; wait 2; {repair}; client active; wait 20"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
 
 
 @pytest.mark.parametrize(
@@ -438,6 +465,65 @@ def test_yield_to_the_only_standby_is_repeated_after_a_back_off() -> None:
     assert outcome(world, "toolstack b works") == ("serves", ["b: guest resumes from the replica"])
 
 
+@pytest.mark.parametrize("standby_fault", ["toolstack b fails", "state-dir b full"])
+def test_failed_yield_of_a_pair_is_repeated_after_a_back_off(standby_fault: str) -> None:
+    """A relinquish ends the term, and with it the engine. A claim that cannot be stored ends neither."""
+    world = Pair()
+    apply_all(world, f"{standby_fault}; uplink a down; wait 120")
+    assert 3 < world.history.count("a: guest paused") < 8
+    assert outcome(world, "toolstack b works; state-dir b works") == ("serves", ["b: guest resumes from the replica"])
+
+
+@pytest.mark.parametrize("standby_fault", ["toolstack b fails", "state-dir b full"])
+@pytest.mark.parametrize("then", ["wait 0", "power-off a; state-dir a works; power-on a"])
+def test_guest_serves_after_a_failed_yield_for_its_state_directory(standby_fault: str, then: str) -> None:
+    world = Pair()
+    apply_all(world, f"{standby_fault}; state-dir a dead; until a: guest unpaused")
+    world.require_survival(1)
+    apply_all(world, f"{then}; recover")
+
+
+@pytest.mark.parametrize("policy", ["block", "fence"])
+@pytest.mark.parametrize(
+    "faults",
+    [
+        "storage a fails; wait 2; kill a engine",
+        "storage a hangs; wait 2; kill a engine",
+        "storage a fails; kill a engine",
+        "kill a engine; storage a hangs",
+        "storage a fails; wait 2; kill a engine; wait 5; kill a engine",
+        "storage a fails; wait 2; kill a engine; guest a crash",
+        "storage a fails; wait 2; kill a engine; wait 5; power-off a",
+    ],
+)
+def test_standby_keeps_the_only_sound_copy_until_its_state_directory_is_repaired(policy: str, faults: str) -> None:
+    commands = f"on-peer-loss {policy}; state-dir b dead; {faults}; wait 60; state-dir b works"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+@pytest.mark.parametrize(
+    "faults", ["wait 1; storage a works; wait 3; kill a engine", "wait 2; kill a engine; wait 20; storage a works"]
+)
+def test_standby_without_a_state_directory_keeps_the_copy_from_before_a_past_io_error(faults: str) -> None:
+    commands = f"state-dir b dead; storage a fails; {faults}; wait 20; state-dir b works"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+@pytest.mark.parametrize("fault", ["works", "hangs"])
+def test_new_engine_on_working_storage_continues_without_a_standby_that_has_no_state_directory(fault: str) -> None:
+    world = Pair()
+    faults = f"state-dir b dead; storage a {fault}; wait 2; kill a engine; wait 20; storage a works"
+    assert outcome(world, f"on-peer-loss fence; {faults}") == ("serves", [])
+    assert all(host.powered for host in world.hosts)
+
+
+def test_output_is_released_after_a_relinquish_although_a_fence_has_failed_since() -> None:
+    world = Pair()
+    apply_all(world, "on-peer-loss fence; fence-of b fails; toolstack b fails; switchover a; until a: guest unpaused")
+    apply_all(world, "cut a - b; wait 9; state-dir a dead; reconnect a - b")
+    world.require_survival(3)
+
+
 def test_host_that_powers_off_gives_its_guest_to_a_slow_standby() -> None:
     assert outcome(Cluster(), "drain c; storage b slow; shut-down a; wait 30") == (
         "serves",
@@ -503,7 +589,115 @@ def test_new_engine_fences_a_secondary_that_has_failed_with_the_last_one() -> No
     assert outcome(Pair(), "on-peer-loss fence; kill a engine; power-off b") == ("serves", [])
 
 
+# -------------------------------------------------------------------- a takeover that fails or hangs
+
+PAUSED = "switchover a; until a: guest paused"
+B_OWNS = "until b: owner in term 2"
+# Whether the guest has to boot on a. Otherwise it continues there with its memory.
+FAILED_TAKEOVERS = [
+    ("power-off a; toolstack b fails; wait 5; power-on a", True),
+    ("power-off a; storage b hangs; wait 5; power-on a", True),
+    (f"{PAUSED}; storage b hangs", False),
+    ("power-off a; storage b fails; wait 5; power-on a", True),
+    (f"power-off a; {B_OWNS}; storage b hangs; power-on a", True),
+    (f"switchover a; {B_OWNS}; storage b hangs", False),
+    (f"{PAUSED}; storage b hangs; wait 1; power-off a; power-on a", True),
+    ("fence-of a fails; power-off a; toolstack b fails; wait 5; power-on a", True),
+    ("power-off a; toolstack b fails; wait 5; kill b secondary; power-on a", True),
+    ("power-off a; toolstack b fails; wait 5; power-off b; power-on b; power-on a", True),
+    ("uplink a down; until a: guest paused; storage b hangs; uplink a up", False),
+]
+
+
+@pytest.mark.parametrize(("commands", "boots"), FAILED_TAKEOVERS)
+def test_pair_returns_a_guest_that_its_standby_cannot_start(commands: str, boots: bool) -> None:
+    world = Pair()
+    result, starts = outcome(world, commands)
+    assert (result, [each.endswith("a: guest boots") for each in starts]) == ("serves", [True] * boots)
+    with world.reporting(commands):  # the job that has hung continues, and must not start a second copy
+        apply_all(world, "storage b works; toolstack b works; wait 5; recover")
+    assert (world.host("b").domain, world.is_protected()) == (None, True)
+
+
+@pytest.mark.parametrize("commands", [commands for commands, _ in FAILED_TAKEOVERS[:3]])
+def test_cluster_returns_a_guest_that_its_standby_cannot_start(commands: str) -> None:
+    assert outcome(Cluster(), commands.replace("switchover a", "switchover-to b"))[0] == "serves"
+
+
+@pytest.mark.parametrize("fault", ["toolstack b fails", "storage b hangs"])
+def test_standby_that_recovers_just_before_the_owners_request_keeps_the_memory(fault: str) -> None:
+    result, starts = outcome(Pair(), f"power-off a; {fault}; wait 30; power-on a; storage b works; toolstack b works")
+    assert result == "serves"
+    assert starts[-1].endswith("b: guest resumes from the replica")
+
+
+@pytest.mark.parametrize(
+    "handover", ["storage a fails; until a: guest paused", f"{PAUSED}; storage a fails", f"{PAUSED}; storage a hangs"]
+)
+def test_standby_whose_storage_hangs_keeps_the_only_sound_copy(handover: str) -> None:
+    commands = f"{handover}; storage b hangs; wait 90; storage b works"
+    result, starts = outcome(Pair(), commands)
+    assert result == "serves"
+    assert starts[-1].endswith("b: guest resumes from the replica")
+
+
+@pytest.mark.parametrize("condition", ["dead", "full", "unsynced"])
+def test_relinquish_is_repeated_once_the_state_directory_works(condition: str) -> None:
+    commands = f"power-off a; toolstack b fails; wait 5; state-dir b {condition}; power-on a"
+    world = Pair()
+    assert outcome(world, commands)[0] == Excuse.PENDING_TAKEOVER.name
+    assert outcome(world, "state-dir b works")[0] == "serves"
+
+
 # -------------------------------------------------------------------- the oracle
+
+
+@pytest.mark.parametrize("fault", ["uplink a down", "toolstack a fails; guest a crash"])
+def test_host_without_a_copy_must_serve_if_the_owner_can_send_one(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    commands = f"power-off b; {fault}"
+    assert outcome(Cluster(), commands)[0] == "serves"
+    world = Cluster()
+    monkeypatch.setattr(Placement, "candidates", lambda *_, **__: [])
+    with pytest.raises(ViolationError, match=r"can send it to \[c\]"):
+        outcome(world, commands)
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_host_without_a_copy_need_not_serve_if_no_host_can_read_the_disks(fault: str) -> None:
+    assert outcome(Cluster(), f"power-off b; storage a {fault}") == ("no current copy", [])
+
+
+@pytest.mark.parametrize(
+    ("mode", "commands"),
+    [
+        ("cluster", "quorum lost"),
+        ("cluster", "power-off b; power-off c; wait 10; quorum lost"),
+        ("cluster", "power-off b; power-off c; wait 10; storage a fails; wait 0.5; storage a works"),
+        ("pair", "power-off b; wait 3; force-standalone a; wait 1; fence-of b fails"),
+        ("pair", "power-off b; wait 3; force-standalone a; wait 1; storage a fails; wait 0.5; storage a works"),
+    ],
+)
+def test_owner_that_depends_on_no_other_host_has_no_excuse(
+    monkeypatch: pytest.MonkeyPatch, mode: str, commands: str
+) -> None:
+    world = MODES[mode].create(0)
+    apply_all(world, commands)
+    assert outcome(world, "")[0] == "serves"
+    monkeypatch.setattr(ClusterHost if mode == "cluster" else PairHost, "release", lambda *_: None)
+    with pytest.raises(ViolationError, match="although a works"):
+        outcome(world, "")
+
+
+@pytest.mark.parametrize("event", ["drain c", "cut c - all", "guest a reboot"])
+def test_unrelated_event_is_no_reason_to_continue_without_the_standby(event: str) -> None:
+    world = Cluster()
+    oracle = LivenessOracle(world)
+    apply_all(world, f"{event}; wait 5; client idle; wait 1")
+    assert world.is_protected()
+    world.etcd.history.append(world.etcd.record.next(world.host("a").id, None, Cause.STANDBY))
+    apply_all(world, "power-off a")
+    with pytest.raises(ViolationError, match="although b works"):
+        oracle.check()
 
 
 def test_copy_that_a_forced_failover_has_left_behind_needs_an_operator() -> None:
@@ -551,6 +745,23 @@ def test_rebooting_guest_waits_for_a_lost_standby_only_after_an_io_error(fault: 
     assert outcome(Cluster(), commands)[0] == expected
 
 
+def test_restarted_secondary_of_a_pair_cannot_tell_whether_its_disks_are_current() -> None:
+    world = Pair()
+    standby = world.host("b")
+    apply_all(world, "storage a hangs; wait 1.6; kill b secondary; drop Epoch; wait 5; cut a - b; wait 5")
+    assert world.oracles.is_current(standby.disk)
+    before = standby.record, standby.disk, standby.journal_epoch
+    apply_all(world, "storage a works; wait 5")
+    assert not world.oracles.is_current(standby.disk)
+    assert (standby.record, standby.disk, standby.journal_epoch) == before
+
+
+def test_guest_that_has_received_errors_waits_for_the_standbys_state_directory() -> None:
+    world = Pair()
+    assert outcome(world, "state-dir b dead; storage a fails; wait 1; storage a works") == (Excuse.DAMAGED.name, [])
+    assert outcome(world, "state-dir b works") == ("serves", ["b: guest resumes from the replica"])
+
+
 def test_reboot_that_has_waited_since_before_a_failover_starts_no_second_domain() -> None:
     world = Pair()
     world.host("a").rebooting = True
@@ -593,7 +804,7 @@ def test_former_owner_resumes_a_guest_that_has_never_run_on_its_rebooted_peer(se
 
 def test_site_failure_during_a_handover_needs_no_override() -> None:
     commands = "switchover a; until b: owner in term 2; power-off b; power-off a; power-on a; power-on b"
-    assert outcome(Pair(), commands) == ("serves", ["b: guest boots"])
+    assert outcome(Pair(), commands) == ("serves", ["a: guest boots"]), "b has no replica, and returns the guest"
 
 
 @pytest.mark.parametrize("link", ["wait 0", "cut a - b"])

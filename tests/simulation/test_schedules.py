@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.ha.term import Cause
 from tests.support import ROOT
-from tests.support.simulation.schedules import MODES, explore
+from tests.support.simulation.schedules import MODES, apply_all, explore
 
 # What the schedules must reach, so that their success means something.
 EXPECTED = {
@@ -59,3 +59,12 @@ def test_replay_with_another_hash_seed_prints_the_same_trace(mode: str) -> None:
     command = [sys.executable, "-m", "tests.support.simulation", "replay", mode, "0", "1", "2"]
     printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "random"}, text=True)
     assert printed == "".join(explore(mode, seed).format_trace() + "\n" for seed in range(3))
+
+
+@pytest.mark.parametrize("loss", ["kill b secondary", "memory b full; wait 1; memory b free"])
+def test_sync_completes_for_a_guest_whose_shortest_run_dirties_more_than_a_part(loss: str) -> None:
+    """More pre-copy cannot reduce such a burst, and would lengthen the suspension that ends the sync."""
+    world = MODES["pair"].create(0)
+    apply_all(world, f"reload short; load oversized; wait 2; {loss}; wait 30")
+    assert world.is_protected()
+    assert "output-delay-exceeded" not in world.format_trace()

@@ -28,13 +28,13 @@ class VolumeCheck:
 
     def __init__(self, timeout_factor: float) -> None:
         self._timeout = TIMEOUT * timeout_factor
-        self._locks: dict[str, threading.Lock] = {}  # by UUID, so that the wait for one guest does not delay another
-        self._probes: dict[str, Probes[str, Evidence]] = {}  # by UUID
+        # By UUID, so that the wait for one guest does not delay another.
+        self._guests: dict[str, tuple[threading.Lock, Probes[str, Evidence]]] = {}
 
     def problem(self, hypervisor: Hypervisor, info: DomainInfo) -> Problem | None:
         """Return why the guest's I/O to its volumes here would fail or hang, or is not allowed."""
-        with self._locks.setdefault(info.uuid, threading.Lock()):
-            probes = self._probes.setdefault(info.uuid, Probes(self._timeout, lambda: None))
+        lock, probes = self._guests.setdefault(info.uuid, (threading.Lock(), Probes(self._timeout, lambda: None)))
+        with lock:
             probes.invalidate()  # the result of a test that has hung is out of date
             evidence = probes.run({info.uuid: partial(_test, hypervisor, info)})[info.uuid]
         return evidence.problem if evidence else HUNG

@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import os
 import socket
-import sys
 from dataclasses import dataclass
 from typing import Any, Protocol, Self
 
@@ -47,6 +46,7 @@ class OutputBuffer(Protocol):
     """Buffers a guest's output (invariant 1). After plug() or a pause, only a release or unplug() transmits packets.
 
     The buffer numbers its own epochs. The numbers are cumulative, and keep increasing across restarts of the primary.
+    It can hold the packets of any number of ended epochs, and release each epoch separately.
     """
 
     @property
@@ -54,19 +54,12 @@ class OutputBuffer(Protocol):
         """Address of the buffer's `struct ck_output`, valid until the domain is closed. None: it never buffers."""
         ...
 
-    @property
-    def depth(self) -> int:
-        """How many ended epochs' packets the buffer can hold and release separately; sys.maxsize: any number."""
-        ...
-
     def plug(self) -> None:
-        """Start buffering. Call this before the first pause that closes an epoch; the guest may be running.
-        Idempotent.
-        """
+        """Start to buffer the guest's output, even while it runs. Call this before the first checkpoint. Idempotent."""
         ...
 
     def release(self, closed: int) -> None:
-        """Transmit the packets of all epochs up to `closed`, which must be acknowledged."""
+        """Transmit the packets of all output epochs up to and including `closed`, which must be acknowledged."""
         ...
 
     def release_frames(self, output_epoch: int, count: int) -> None:
@@ -126,10 +119,6 @@ class NullOutput:
     @property
     def table(self) -> None:
         return None
-
-    @property
-    def depth(self) -> int:
-        return sys.maxsize
 
     def plug(self) -> None:
         pass

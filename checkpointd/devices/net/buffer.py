@@ -20,7 +20,6 @@ from __future__ import annotations
 import logging
 import os
 import socket
-import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -98,10 +97,6 @@ class NetworkOutput:
     @property
     def table(self) -> int:
         return self._require_open().table
-
-    @property
-    def depth(self) -> int:
-        return sys.maxsize  # each frame carries the number of its epoch
 
     def plug(self) -> None:
         with self._lock:
@@ -287,7 +282,9 @@ class NetworkOutput:
             self._require_open().remove(str(index))
 
     def _write(self, *, may_unplug: bool) -> None:
-        """Update the state file. The caller holds the lock. Raises HypervisorError."""
+        """Store the redirected interfaces in the state file, and whether another process `may_unplug` the output if
+        this one dies. The caller holds the lock. Raises HypervisorError.
+        """
         redirected = {
             name: PluggedInterface(index, owns_clsact=owned)
             for index, owned in self._clsact.items()

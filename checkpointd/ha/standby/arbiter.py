@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 from checkpointd.daemon.states import SecondaryState
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.standby.record_writes import AdoptRecord, CancelPromotion
+from checkpointd.ha.standby.record_writes import AdoptRecord
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import HandoverReply
@@ -38,7 +38,7 @@ class FailoverPolicy:
 
 
 class Sender(NamedTuple):
-    """The engine or start gate that has sent a request."""
+    """The identity and term of an engine that has sent HELLO, or of a start gate that has sent START_REQUEST."""
 
     arbiter: ArbiterKind
     key: str  # of its host, authenticated
@@ -141,7 +141,7 @@ class EngineAlive:
 class EngineLost:
     """The primary's supervisor has reported that the session's engine is lost.
 
-    `Standby.engine_reported_lost` is set if it has reported that before.
+    `Standby.engine_reported_lost` is set if this is a repeated report.
     """
 
     reason: Problem
@@ -166,17 +166,6 @@ class ReplicaSuspect:
     fence_begun: bool = False  # by the machine that this one replaces, with an unknown result
 
 
-@dataclass(frozen=True, slots=True)
-class SwitchoverFailed:
-    """An event: the guest could not be started here after a handover, and the primary has repeated HANDOVER.
-
-    So the primary is alive, and can resume the guest.
-    """
-
-    term: int
-    epoch: int
-
-
 ArbiterEvent = (
     DriverEvent
     | SessionStarted
@@ -186,7 +175,6 @@ ArbiterEvent = (
     | ContactDuringHold
     | ReplicaDropped
     | ReplicaSuspect
-    | SwitchoverFailed
 )
 
 # ---------------------------------------------------------------- commands to the state machine
@@ -208,7 +196,9 @@ class DeclareLost:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Until Resume or Claim, stay in `peer-lost`, and defer every request that would let the old guest continue."""
+    """Make the secondary stay in `peer-lost` until Resume or Claim, and defer each reply that would let the guest
+    continue on the primary's host.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,12 +219,16 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class ExpireOverride:
-    """Cancel a `failover --force` whose result was not stored within its timeout. A claim in progress remains."""
+    """Cancel a `failover --force` that has not been stored in the ownership record in time. A claim in progress
+    remains.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Obey:
-    """Make the state machine act on an ownership record that another process has stored."""
+    """Make the secondary act on a record that another process has stored: in a new term, it starts the guest if its
+    claim has won, and otherwise drops the replica.
+    """
 
     record: Ownership
 
@@ -276,18 +270,7 @@ class Alarm:
 
 
 DriverCommand = ProbePeer | FencePeer | CancelFence | ClearFailoverRecord | Alarm
-Command = (
-    AwaitEngine
-    | DeclareLost
-    | Hold
-    | Resume
-    | Claim
-    | ExpireOverride
-    | Obey
-    | AdoptRecord
-    | CancelPromotion
-    | DriverCommand
-)
+Command = AwaitEngine | DeclareLost | Hold | Resume | Claim | ExpireOverride | Obey | AdoptRecord | DriverCommand
 
 
 class StandbyArbiter(Protocol):
@@ -339,9 +322,10 @@ class StandbyArbiter(Protocol):
 
     @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply | None:
-        """Return the reply to a HANDOVER of `term` for whose epoch this host has no replica; None: send no reply.
+        """Return the reply to a primary that hands the guest over in `term`, at an epoch of which this host has no
+        replica, as when HANDOVER is repeated after the guest has started here. None: send no reply.
 
-        `guest_here`: the guest runs on this host, which excludes a replica's paused domain; None: that is not known.
+        `guest_here`: whether the guest runs on this host; None: unknown. A replica's paused domain does not count.
         """
 
     @staticmethod

@@ -64,7 +64,7 @@ class ClusterStandbyArbiter:
                 pass  # a cluster has no fence to start or to cancel
             case a.PeerRebooted():
                 pass  # a claim in etcd needs no proof that the old guest has stopped
-            case a.SessionStarted() | a.EpochCommitted() | a.EngineAlive() | a.SwitchoverFailed():
+            case a.SessionStarted() | a.EpochCommitted() | a.EngineAlive():
                 pass  # the agent decides by the status and the record in etcd
             case _:
                 assert_never(event)
@@ -129,7 +129,9 @@ class ClusterStandbyArbiter:
 
     @staticmethod
     def admits_learner(record: Ownership, key: str, term: int) -> bool:
-        """Return whether the sender is the owner in the adopted term, and this host is neither owner nor standby."""
+        """Return whether this host may receive the guest's disks as a learner from the host with `key`: only if that is
+        the owner, `term` is the record's term, and this host is neither owner nor standby.
+        """
         return (host_id(key), term) == (record.owner, record.term) and not (record.is_owner or record.is_standby)
 
     @staticmethod

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from fractions import Fraction
-from typing import assert_never
+from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.states import CLAIMABLE, CLAIMS, SecondaryState
 from checkpointd.ha.failover_log import PROOF_KEPT
@@ -21,10 +21,13 @@ from checkpointd.ha.standby import arbiter as a
 from checkpointd.ha.standby import problems
 from checkpointd.ha.standby.arbiter import RETRY_NS, Command, FailoverPolicy, Sender, Standby
 from checkpointd.ha.standby.old_guest import OldGuest, OldGuestStatus
-from checkpointd.ha.standby.record_writes import AdoptRecord, CancelPromotion
+from checkpointd.ha.standby.record_writes import AdoptRecord
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import HandoverOutcome, HandoverReply, Hello, StartRequest
+
+if TYPE_CHECKING:
+    from checkpointd.wire.server import Peer
 
 # Exceeds the epochs that can be staged before a fence and arrive after it (CHECKPOINT_BUFFERS). One more proves that
 # the guest has survived.
@@ -34,13 +37,20 @@ MAX_STAGED_EPOCHS = 16
 NEIGHBOUR_PROOF_AGE = Fraction(2, 3)
 
 
-def proves_reboot(request: StartRequest, hello: Hello) -> bool:
-    """Return whether a start request shows that its sender has rebooted since it opened a session with `hello`. The
-    caller has checked that both messages have the same authenticated sender.
+def proves_reboot(request: StartRequest, sender: Peer, session: tuple[Peer, Hello] | None) -> bool:
+    """Return whether a start gate's `request` proves that a reboot of the primary's host has ended the guest.
 
-    The session's domain has begun the last generation of `hello`. So a request with the same generations is not from an
-    earlier boot, and no other domain of the guest has started there since.
+    It must come from the host of the guest's last `session` (its connection and HELLO; None: there was none), with
+    another boot ID. It must also have that HELLO's generations, which shows that it is not from an earlier boot, and
+    that no other domain of the guest has started there since.
     """
+    if session is None:
+        return False
+    primary, hello = session
+    if (sender.key, sender.address) != (primary.key, primary.address):  # a clone of the host has its key and its record
+        return False
+    if not hello.info.disks:  # `xl migrate` may have moved such a guest to a third host before the reboot
+        return False
     boots = request.machine, hello.info.host.machine
     return all(boots) and boots[0] != boots[1] and bool(hello.generations) and request.generations == hello.generations
 
@@ -81,11 +91,11 @@ class PairStandbyArbiter:
         # None: there was no such fence, or the guest is known to have survived it.
         self._unproven_fence_epoch: int | None = None
         self._late_fence_until_ns: int | None = None  # until then, a failed fence may still stop the old host
-        self._peer_rebooted = False  # a PeerRebooted has arrived in `peer-lost`, and no message of the session since
-        self._cancelled_term: int | None = None  # of the last CancelPromotion; if it fails, only the start is retried
+        self._peer_rebooted = False  # a PeerRebooted has arrived in `peer-lost`, and no sign of the old boot since
 
     def handle(self, event: a.ArbiterEvent, standby: Standby) -> list[Command]:
-        if isinstance(event, a.SessionStarted | a.EngineAlive | a.EngineLost | a.ContactDuringHold):
+        is_contact = isinstance(event, a.SessionStarted | a.EngineAlive | a.EngineLost | a.ContactDuringHold)
+        if is_contact or standby.state is not SecondaryState.PEER_LOST:
             self._peer_rebooted = False  # the request was from a clone of that host, or the guest has a new domain
         match event:
             case a.Tick(now_ns) if self._is_override_pending(standby) and self._override.has_expired(now_ns):
@@ -119,10 +129,7 @@ class PairStandbyArbiter:
                 self.step, self._retry_ns = FenceStep.BLOCKED, 0
                 if fence_begun:
                     self._unproven_fence_epoch = standby.epoch
-            case a.SwitchoverFailed(term, epoch) if self._cancelled_term != standby.record.term:
-                self._cancelled_term = standby.record.term
-                return [CancelPromotion(term, epoch)]
-            case a.ProbeDone() | a.FenceDone() | a.ContactDuringHold() | a.ReplicaSuspect() | a.SwitchoverFailed():
+            case a.ProbeDone() | a.FenceDone() | a.ContactDuringHold() | a.ReplicaSuspect():
                 pass  # their conditions above do not hold
             case a.RecordLoaded() | a.ClaimRequested():
                 pass  # a pair has no agent that changes the record or orders a claim
@@ -146,7 +153,7 @@ class PairStandbyArbiter:
         return self._fence(standby) if self.step is FenceStep.DUE else []
 
     def _is_override_pending(self, standby: Standby) -> bool:
-        """Return whether a `failover --force` is waiting and can expire. It cannot while a fence is in progress."""
+        """Return whether a `failover --force` is pending and no fence is in progress, so that its timeout applies."""
         return standby.overridden and self.step is not FenceStep.FENCING
 
     # ------------------------------------------------------------ the primary is reachable
@@ -301,7 +308,7 @@ class PairStandbyArbiter:
 
     def _claim(self, reason: Problem, proof: str, *, complete: bool, forced: bool = False) -> list[Command]:
         # The failover record now belongs to the claim, so _cancel_failover() must not remove it.
-        self.step, self._unproven_fence_epoch, self._cancelled_term = FenceStep.NONE, None, None
+        self.step, self._unproven_fence_epoch = FenceStep.NONE, None
         return [a.Claim(reason, proof[:PROOF_KEPT] or "it was fenced", complete=complete, forced=forced)]
 
     # ------------------------------------------------------------ queries
@@ -336,7 +343,10 @@ class PairStandbyArbiter:
 
     @staticmethod
     def refusal(record: Ownership, sender: Sender) -> None:
-        """Return None: no engine is refused for good. A cluster's engine retries until this host has its record."""
+        """Return None, because a pair's secondary refuses no engine permanently.
+
+        If the engine belongs to a cluster, it retries until this host has adopted the cluster's record too.
+        """
 
     @staticmethod
     def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:

@@ -76,7 +76,8 @@ class AdoptRecord:
     successor: TermRecord
 
     def apply(self, record: Ownership, _boot_id: str) -> Ownership:
-        """Return `record` with `successor` adopted if it has a claim or a cancelled promotion in `term`.
+        """Return `record` with the term, owner and standby of `self.successor`, if `record` has a claim or a cancelled
+        promotion in `self.term`.
 
         Any other record is returned unchanged, and so is one that was restored or copied.
         """
@@ -86,19 +87,21 @@ class AdoptRecord:
 
 @dataclass(frozen=True, slots=True)
 class CancelPromotion:
-    """Cancel the start of a guest that was handed over at `epoch` of `term`, unless it may already have run here.
+    """Cancel the start of a guest that this host has claimed in `term`, unless it may already have run here.
 
     Before it stores the cancellation, the driver destroys the unfinished domain, which would count as the guest.
     """
 
     term: int
-    epoch: int
+    epoch: int | None = None  # of the primary's HANDOVER; None: that host has lost the guest, and asks to boot it
+    _: KW_ONLY
+    interrupts: bool = False  # a job on the replica hangs, so the domain is destroyed only after that job
 
     def applies_to(self, record: Ownership) -> bool:
         failover = record.failover
-        if failover is None or not record.never_ran:
+        if failover is None or not record.never_ran or failover.term != self.term + 1:
             return False
-        return failover.handover and (failover.term, failover.epoch) == (self.term + 1, self.epoch)
+        return self.epoch is None or (failover.handover and failover.epoch == self.epoch)
 
     def apply(self, record: Ownership, _boot_id: str) -> Ownership:
         return record.promotion_cancelled() if self.applies_to(record) else record
@@ -109,7 +112,7 @@ RecordWrite = AdoptTerm | SetUpToDate | StoreClaim | AdoptRecord | CancelPromoti
 
 @dataclass(frozen=True, slots=True)
 class RecordStored:
-    """The result of `write` is on stable storage."""
+    """An event: the change `write` to the ownership record is on stable storage, and `record` is the result."""
 
     write: RecordWrite
     record: Ownership = field(repr=False)

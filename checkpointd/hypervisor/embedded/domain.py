@@ -6,7 +6,6 @@ import json
 import os
 import socket
 import struct
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -155,10 +154,6 @@ class EmbeddedOutput:
     @property
     def table(self) -> int:
         return int(ffi.cast("uintptr_t", lib.client_output(self._attached())))
-
-    @property
-    def depth(self) -> int:
-        return sys.maxsize  # each packet carries the number of its epoch
 
     def plug(self) -> None:
         lib.client_plug(self._attached())

@@ -23,7 +23,6 @@ def test_release_sends_output_in_epoch_order(backend: EmbeddedRig, client: socke
     send = sender(client, port)
     domain, table = backend.attach(backend.guest(address=f"127.0.0.1:{port}"))
     output = domain.output
-    assert output.depth > 1
     assert not output.stats().buffering
     send("a 1 ping")
     assert client.recv(2048) == b"a 1 1 ok"  # not buffered yet

@@ -34,6 +34,7 @@ from checkpointd.wire.frames import Kind
 from checkpointd.wire.sockets import Endpoint
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.examples.status import problem_text
+from tests.support.fakes.disk_writes import zeroed
 from tests.support.harness.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS
 from tests.support.harness.processes import until
 from tests.support.oracles.deltas import entry
@@ -177,7 +178,14 @@ def test_start_request_replaces_a_failing_fence_only_if_it_proves_a_reboot(
     lab: SecondaryLab, machine: str, generations: tuple[str, ...], *, is_proof: bool
 ) -> None:
     lab.secondary.fence.result = FenceResult(False, "no reply")
-    lab.engine().protect().close()
+    (lab.directory / "xvda").write_bytes(bytes(1 << 20))
+    engine = lab.engine(info=replace(INFO, disks={"xvda": 1 << 20}))
+    engine.wait(m.HelloAck)
+    engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, 1 << 20)))
+    engine.wait(m.Ack)
+    engine.send(engine.frames(1, {1: 1}, part=1))
+    engine.wait_committed()
+    engine.close()
     lab.secondary.expire_lost("fence-failed")
     endpoint = Endpoint("127.0.0.1", lab.primary_keys.trusted()["beta"], *lab.secondary.ports)
     with one_shot_client.connect(lab.context, endpoint, lab.primary_keys.own(), LIMIT_S) as connection:

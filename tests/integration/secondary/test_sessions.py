@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from checkpointd.ha.fencing.base import HostProbe
+from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.secondary import guests
@@ -18,6 +19,7 @@ from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.receive.content import Part
 from checkpointd.util import failpoints
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
@@ -482,3 +484,33 @@ def test_replica_of_sparse_guest_is_bounded_by_its_memory_limit(lab: SecondaryLa
     replica = lab.secondary.service._guests.drivers[INFO.uuid]._worker._replica
     assert replica is not None
     assert replica.max_pages == 40_960
+
+
+@pytest.mark.parametrize("adopted_first", [False, True])
+@pytest.mark.parametrize("standby_kept", [False, True])
+def test_exit_after_invalidation_does_not_wait_for_the_primary_of_an_earlier_term(
+    lab: SecondaryLab, *, adopted_first: bool, standby_kept: bool
+) -> None:
+    """The owner's agent stops the primary between its INVALIDATE and its next HELLO. The standby's agent only stores
+    the new term, because the secondary reports no replica to drop.
+    """
+    owner, standby = (host_id(keys.own().public.decode()) for keys in (lab.primary_keys, lab.secondary_keys))
+    first = TermRecord(1, owner, standby, Cause.STANDBY)
+    second = first.next(owner, standby if standby_kept else None, Cause.STANDBY)
+
+    def adopt(term: TermRecord) -> None:
+        lab.secondary.records.update(INFO.uuid, lambda record: record.adopted_in_cluster(standby, term, None))
+
+    adopt(first)
+    engine = lab.engine(arbiter=ArbiterKind.CLUSTER).protect()
+    lab.secondary.service.stop()
+    engine.wait(m.ShutdownRequest)
+    if adopted_first:
+        adopt(second)
+    engine.control.send(m.Invalidate("the secondary is stopping"))
+    if not adopted_first:
+        engine.wait(m.Invalidated)
+        lab.secondary.settle()
+        assert lab.secondary._thread.is_alive(), "the primary may not have received the reply"
+        adopt(second)
+    until(lambda: not lab.secondary._thread.is_alive(), "the exit")

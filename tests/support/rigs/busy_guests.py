@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from checkpointd.ha.owner.cluster import ClusterOwnerArbiter
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
@@ -46,12 +47,13 @@ class Guest:
     max_output_delay_ns: int = BASE.max_output_delay_ns
     thaw_bytes: int = 0  # that each resume dirties
     delta_share: float = 1.0  # of a page, that is sent; below 1, the delta cache has all pages
+    in_cluster: bool = False
 
     def __post_init__(self) -> None:
         pages = {"arena_pages": min(self.arena, self.ram) // PAGE_SIZE, "ram_pages": self.ram // PAGE_SIZE}
         pages |= {"cache_pages": 2 * self.arena // PAGE_SIZE, "max_output_delay_ns": self.max_output_delay_ns}
         policy = replace(BASE, interval=self.interval, max_throttle=self.max_throttle, disks=True, **pages)  # type: ignore[arg-type]
-        self.machine = PrimaryMachine(policy, PairOwnerArbiter(), 1, 0)
+        self.machine = PrimaryMachine(policy, ClusterOwnerArbiter(1) if self.in_cluster else PairOwnerArbiter(), 1, 0)
         self.log: list[e.Instruction] = []  # all instructions but the routine ones
         self.states: list[PrimaryState] = []
         self.waits: list[int] = []  # of the requests
@@ -125,7 +127,7 @@ class Guest:
             if not self.machine.output.buffering:
                 self._release(NEVER, end)
 
-    def step(self, now: int, last_contact: int, round_trip_ns: int) -> None:
+    def step(self, now: int, last_contact: int, round_trip_ns: int, delay_ns: int) -> None:
         """Run one iteration of the epoch loop."""
         if self._result:
             (_, event), self._result = self._result, None
@@ -139,6 +141,7 @@ class Guest:
             waiting_ns, self._ticked = now - self._replies[0][2] if self._replies else 0, now
             sent = int(self.sent)
             event = e.Tick(last_contact, sent - sent % MIB, waiting_ns, round_trip_ns=round_trip_ns, transmitted=sent)
+            event = replace(event, delay_ns=delay_ns)
         for step in self.machine.handle(event, now):
             assert not self._result, "an instruction with an immediate result must be the last of its batch"
             self._execute(step, now)
@@ -247,6 +250,9 @@ class Host:
     round_trip_ns: int = MS // 5
     heartbeats: bool = True
     apply_rate: float = math.inf  # bytes/s; the secondary acks a part once it has applied it
+    ack_ns: int = 0  # that the secondary adds to each ack, as if it were short of CPU time
+    delay_ns: int = 0  # by which its replies to heartbeats are late
+    first_ack_ns: int = 0  # that it adds to the ack that ends a sync, for its journal and its up-to-date flag
     now: int = 0
     _last_contact: int = 0
 
@@ -266,7 +272,7 @@ class Host:
             for guest, at in zip(self.guests, wakes, strict=True):
                 guest.run(self.now, then)
                 if at <= then:
-                    guest.step(then, self._last_contact, self.round_trip_ns)
+                    guest.step(then, self._last_contact, self.round_trip_ns, self.delay_ns)
             self.now = then
 
     def _send(self, guest: Guest, nbytes: float, now: int) -> None:
@@ -274,6 +280,8 @@ class Host:
         if guest.unsent < 1 and (part := guest.part):
             guest.part, at = None, now + self.round_trip_ns
             guest.applied_at = max(guest.applied_at, at) + round(guest.part_bytes * SECOND / self.apply_rate)
+            ends_sync = part.final and guest.machine.acked_epoch is None
+            guest.applied_at += self.ack_ns + ends_sync * self.first_ack_ns
             guest.inbox += [(at, e.Sent(part.epoch, part.part)), (guest.applied_at, e.Acked(part.epoch, part.part))]
             guest.inbox.sort(key=lambda entry: entry[0])
 

@@ -22,7 +22,6 @@ BASE = PrimaryPolicy(
     arenas=2,
     arena_pages=ARENA_PAGES,
     ram_pages=PAGES,
-    output_depth=8,
     peer_timeout_ns=1000 * MS,
     ack_timeout_ns=5000 * MS,
     stall_timeout_ns=60_000 * MS,

@@ -30,6 +30,7 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import codec, failpoints
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem
@@ -258,10 +259,10 @@ def hanging(owner: object, method: str) -> Iterator[threading.Event]:
     """Block all calls of a method. Yield an event that the first one sets."""
     original, entered, resume = getattr(owner, method), threading.Event(), threading.Event()
 
-    def hang(*args: object) -> object:
+    def hang(*args: object, **more: object) -> object:
         entered.set()
         resume.wait(10 * LIMIT_S)
-        return original(*args)
+        return original(*args, **more)
 
     with patch.object(owner, method, hang):
         try:
@@ -289,6 +290,7 @@ class ScriptedEngine:
         first_epoch: int = 1,
         answers_content: bool = True,
         heartbeat_s: float = 0.02,
+        arbiter: ArbiterKind = ArbiterKind.PAIR,
     ) -> None:
         """`static`: the records at the start of its stream. `tail`: those at the end of each epoch."""
         endpoint = Endpoint("127.0.0.1", keys.trusted().get("beta", keys.own().public), *ports)
@@ -312,9 +314,8 @@ class ScriptedEngine:
         self.control.progress(0, 0, 0, ready_until_ns=1 << 62)
         self.bulk = BlockingLink(context, endpoint, keys.own(), on_ack=self._got.append)
         self.control.start()
-        self.control.hello(
-            m.Hello(session, term, info, 10**8, SEED, static, first_epoch, resume=resume, generations=generations)
-        )
+        hello = m.Hello(session, term, info, 10**8, SEED, static, first_epoch, resume=resume, generations=generations)
+        self.control.hello(replace(hello, arbiter=arbiter))
 
     @property
     def got(self) -> list[m.Message]:
@@ -356,7 +357,7 @@ class ScriptedEngine:
         content = [(Kind.PAGES, record(RecordType.PAGE_DATA, body))] if pages else []
         content += [(Kind.CONTEXT, self.tail)] if final else []
         content += [(Kind.AUDIT, audit)] if audit else []
-        content += [(Kind.RESYNC, RegionSet(0, 0, b"").pack())] if self._has_disks else []  # no region differs
+        content += [(Kind.RESYNC, RegionSet(0, 0, b"").pack())] if self._has_disks and not part else []  # none differs
         content += [(Kind.WRITES, writes)] if writes else []
         content += more
         nbytes = sum(len(payload) for _, payload in content)

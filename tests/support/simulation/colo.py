@@ -30,7 +30,7 @@ class ColoMode:
     def tick(self) -> m.ColoRequest:
         """Advance the policy, and return the request to send."""
         engine, machine = self._engine, self._engine.machine
-        self.policy.tick(colo_obstacle(machine, machine.policy.output_depth), engine.loop.now)
+        self.policy.tick(colo_obstacle(machine), engine.loop.now)
         engine.handle(e.ColoUseChanged(in_use=not self.policy.has_left))
         return m.ColoRequest(self.policy.attempt)
 

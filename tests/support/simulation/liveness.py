@@ -34,6 +34,8 @@ class Excuse(Enum):
     SPLIT_BRAIN = "A rolled-back standby has booted, and may have confirmed writes. Only `discard` chooses a copy."
     NO_ARBITER = "Without a quorum or a fence, the other host may be running the guest."
     ONE_OF_A_PAIR = "A host of a pair that has lost its memory cannot tell what the other has done since."
+    POSSIBLY_OUTDATED = "The owner of a pair has lost the guest, and may have released output without the standby."
+    NOT_COMPARED = "A pair does not compare the volumes of a stopped guest, which would rule that out."
     DAMAGED = "The guest has received I/O errors, so a standby that is down may have the only sound copy."
     PENDING_TAKEOVER = "The other host of a pair has begun to take the guest over, and may have run it or still do so."
 
@@ -42,6 +44,7 @@ class Excuse(Enum):
 BEGINNINGS = ("storage a hangs; wait 5; storage a works; recover", "storage b slow", "", "")
 _SITE_FAILURE = "cut {running} - all replication; wait {instant}; power-off a; power-off b; {third}; reconnect a - all"
 _RETURN = "reconnect b - all; power-on {host}; wait {seconds}"
+_OWNER_RETURNS = "wait 5; power-on {running}"
 SHARED = (
     Fault(5, "power-off {host}", "power-on {host}"),
     Fault(6, f"{_SITE_FAILURE}; {_RETURN}", "power-on a; power-on b"),
@@ -66,7 +69,19 @@ SHARED = (
     Fault(1, "guest {running} reboot"),
 )
 FAULTS = {
-    "pair": (*SHARED, Fault(2, "switchover {running}"), Fault(1, "fence-of {host} fails", "fence-of {host} works")),
+    "pair": (
+        *SHARED,
+        Fault(2, "switchover {running}"),
+        Fault(1, "fence-of {host} fails", "fence-of {host} works"),
+        # The standby's takeover fails or hangs.
+        Fault(2, f"power-off {{running}}; toolstack {{standby}} fails; {_OWNER_RETURNS}", "toolstack {standby} works"),
+        Fault(
+            3,
+            f"power-off {{running}}; wait {{instant}}; storage {{standby}} {{storage}}; {_OWNER_RETURNS}",
+            "storage {standby} works",
+        ),
+        Fault(3, "switchover {running}; wait {moment}; storage {standby} {storage}", "storage {standby} works"),
+    ),
     "cluster": (
         *SHARED,
         Fault(2, "switchover-to {host}"),
@@ -117,6 +132,7 @@ def explore(mode: str, seed: int) -> tuple[World, str]:
                 "client": rng.choice(("idle", "active")),
                 "standby": max(world.hosts, key=lambda host: host.promotable_replica() is not None),
                 "storage": rng.choice(("fails", "hangs")),
+                "moment": rng.uniform(0, 0.3) if isinstance(world, Pair) else 0,  # a switchover takes about as long
                 "third": "power-off c" if isinstance(world, Cluster) else "wait 0",
             }
             apply_all(world, fault.commands.format_map(fields))
@@ -140,11 +156,14 @@ class LivenessOracle:
     def __init__(self, world: World) -> None:
         self._world = world
         self._disturbed_ns = -DISTURBANCE_NS  # when the owner last had a reason to continue without its standby
+        self._ended_ns = -DISTURBANCE_NS  # when the guest was last down because it had crashed or rebooted
         self._standbys: list[Host] = []  # the hosts that could take over at the last sample
+        self._since_ns = dict.fromkeys(world.hosts, -DISTURBANCE_NS)  # the last sample at which each host could not
         self._current: list[Host] = []  # those of them that had every confirmed write
         self._wasted: list[Host] = []  # those that were then given up by an owner whose storage has not worked since
         self._secondaries: dict[Host, object] = {}  # the processes at that sample
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
+        self._left_behind: set[Host] = set()  # another has run the guest with open output since they were standbys
         self._sample()
 
     def check(self) -> str:
@@ -171,6 +190,8 @@ class LivenessOracle:
         excuses = {host: self._excuse(host) for host in working if is_current(host.disk) or is_current(copies[host])}
         for host, excuse in excuses.items():
             require(excuse, f"liveness: the guest does not serve, although {host} works and has every confirmed write")
+        targets = [host for host in working if self._can_receive(host) and not self._excuse(host)]
+        require(not targets, f"liveness: the guest does not serve, although its owner can send it to {targets}")
         return next((excuse.name for excuse in excuses.values() if excuse), "no current copy")
 
     def _await_service(self) -> bool:
@@ -201,11 +222,24 @@ class LivenessOracle:
         return self._is_up(host) and host.uplink and (host.domain is not None or not host.start_fails)
 
     def _is_kept_empty(self, host: Host) -> bool:
-        """Return whether an operator has drained a host that is neither the guest's owner nor its standby."""
+        """Return whether an operator has drained a host that is neither the guest's owner nor its standby. Its disks
+        may be removed at any time, so it must not receive the only copy of later writes.
+        """
         if not isinstance(host, ClusterHost) or host.domain or host in (*self._standbys, *self._dropped):
             return False
         etcd = host.world.etcd
         return bool(etcd.hosts[host.id].after_boot.drain) and host.id not in (etcd.record.owner, etcd.record.standby)
+
+    def _can_receive(self, host: Host) -> bool:
+        """Return whether the guest's owner can send a host a copy with every confirmed write."""
+        if isinstance(host, PairHost):
+            owner: Host = host.other
+            is_sending = host.other.domain is not None and (host.other.engine or host.other.primary_due_ns) is not None
+        else:
+            assert isinstance(host, ClusterHost)
+            owner, is_sending = _owner(host.world), True  # the agents also copy the disks of a guest that is down
+        is_able = owner is not host and self._is_up(owner) and _has_arbiter(owner) and not self._is_cut(host, owner)
+        return is_sending and is_able and self._world.oracles.is_current(owner.disk)
 
     def _is_cut(self, host: Host, other: Host) -> bool:
         return not self._world.network.connects("replication", host.name, other.name)
@@ -219,15 +253,14 @@ class LivenessOracle:
         return is_current and not runs and not self._world.has_guest_ended
 
     def _excuse(self, host: Host, *, had_memory: bool = False) -> Excuse | None:
-        if not _has_arbiter(host):
+        if not _has_arbiter(host) and self._needs_arbiter(host):
             return Excuse.NO_ARBITER
-        if host.domain.damaged if host.domain else host.rebooting and host.ended_damaged:
+        if self._must_keep_standby(host):
             return Excuse.DAMAGED
         if isinstance(host, PairHost):
             return self._excuse_in_pair(host, had_memory=had_memory)
         assert isinstance(host, ClusterHost)
-        record = host.world.etcd.record
-        owner = next(each for each in host.world.hosts if each.id == record.owner)
+        owner = _owner(host.world)
         if host is owner or host in self._standbys or host in self._dropped:
             return None
         abandoned = host.world.oracles.abandoned
@@ -236,23 +269,68 @@ class LivenessOracle:
         own = set(host.record.generations)
         if host.world.oracles.overridden and own and own.isdisjoint(owner.record.generations):
             return Excuse.OVERRIDDEN
-        can_send = self._is_up(owner) and _has_arbiter(owner) and not self._is_cut(host, owner)
-        return None if can_send and host.world.oracles.is_current(owner.disk) else Excuse.OUTDATED
+        if not self._can_receive(host):
+            return Excuse.OUTDATED
+        return Excuse.DAMAGED if self._must_keep_standby(owner) else None
+
+    def _needs_arbiter(self, host: Host) -> bool:
+        """Return False if a host runs the guest as its owner, and has no standby or one that can acknowledge."""
+        if not (host.domain and host.record.is_owner) or host.domain.held:
+            return True
+        if not isinstance(host, ClusterHost):
+            return host.record.replicated and host.domain.buffering  # without an arbiter, the peer is unreachable
+        if host.record.term_record != host.world.etcd.record:
+            return True
+        standby = _standby(host.world)
+        if standby is None:
+            return False
+        return not self._is_up(standby) or self._is_cut(host, standby) or standby.record.has_claim
+
+    def _must_keep_standby(self, host: Host) -> bool:
+        """Return whether the guest has received I/O errors on a host, and its standby may have a copy without them."""
+        if not (host.domain.damaged if host.domain else host.rebooting and host.ended_damaged):
+            return False
+        if isinstance(host, ClusterHost):
+            standby: Host | None = _standby(host.world)
+        else:
+            assert isinstance(host, PairHost)
+            standby = host.other if host.record.replicated else None
+        if standby is None:
+            return False
+        return standby in self._standbys or not standby.powered or self._is_cut(host, standby)
 
     def _excuse_in_pair(self, host: PairHost, *, had_memory: bool) -> Excuse | None:
         other = host.other
         replies = other.powered and not self._is_cut(host, other)
-        if host.domain and host.domain.handover and not (replies and self._is_up(other)):
+        has_replica = other.promotable_replica() is not None
+        can_cancel = replies and other.store.condition == "works"  # a claim whose write has failed may be on the disk
+        if host.domain and host.domain.handover and not can_cancel:
             return Excuse.PENDING_TAKEOVER
-        is_claim_stuck = other.store.durable.has_claim and other.store.condition != "works"  # it cannot be cancelled
-        if host.domain is None and (other.promotable_replica() is not None or is_claim_stuck):
-            return Excuse.PENDING_TAKEOVER
+        if host.domain is None:
+            is_claim_stuck = other.store.durable.has_claim and other.store.condition != "works"
+            if is_claim_stuck or (has_replica and not can_cancel):
+                return Excuse.PENDING_TAKEOVER
         if had_memory or self._has_memory(host) or host in self._dropped or (replies and host in self._standbys):
             return None
         is_owner = host.record.is_owner and host.record.term >= other.record.term
         if is_owner and (replies or not host.record.replicated):
             return None
-        return Excuse.OUTDATED if replies else Excuse.ONE_OF_A_PAIR
+        if self._can_receive(host):
+            return None
+        if not replies:
+            return Excuse.ONE_OF_A_PAIR
+        has_moved = host.record.is_owner and host.world.oracles.last_runner is other  # perhaps between two samples
+        if other.domain or has_moved or host in self._left_behind:
+            return Excuse.OUTDATED
+        if self._can_run(other):
+            return None
+        if host.record.is_owner:
+            return None if can_cancel else Excuse.PENDING_TAKEOVER
+        if not other.record.is_owner or other.record.never_ran:
+            return None
+        # Neither host stores that output was released, so only the owner's volume can rule out a later write.
+        may_have_later_write = other.storage != "works" or other.disk != host.disk
+        return Excuse.POSSIBLY_OUTDATED if may_have_later_write else Excuse.NOT_COMPARED
 
     # ------------------------------------------------------------ the loss of a standby
 
@@ -261,19 +339,25 @@ class LivenessOracle:
         world.after(TICK / 10, self._sample)
         if self._is_disturbed():
             self._disturbed_ns = world.now
+        if world.has_guest_ended or any(host.rebooting for host in world.hosts):
+            self._ended_ns = world.now
         elif world.guest_ended_ns is not None:  # a reboot can begin and end between two samples
-            self._disturbed_ns = max(self._disturbed_ns, world.guest_ended_ns)
+            self._ended_ns = max(self._ended_ns, world.guest_ended_ns)
         standbys = [host for host in world.hosts if host.promotable_replica() is not None]
         for host in self._standbys:
             has_taken_over = host.store.durable.is_owner or host.store.durable.has_claim
             if host in standbys or has_taken_over:
                 continue
-            if world.now - self._disturbed_ns > DISTURBANCE_NS:
+            is_obsolete = self._ended_ns > self._since_ns[host]  # its replica was of the domain that has ended
+            if world.now - max(self._disturbed_ns, self._ended_ns if is_obsolete else -DISTURBANCE_NS) > DISTURBANCE_NS:
                 world.log(f"{host} can no longer take over, and nothing has required that")
                 self._dropped.append(host)
             if self._is_only_sound_copy(host):
                 world.log(f"{host} can no longer take over, although the owner's storage has failed")
                 self._wasted.append(host)
+        self._since_ns |= {host: world.now for host in world.hosts if host not in standbys}
+        unblocked = [host for host in world.hosts if host.domain and not (host.domain.buffering or host.domain.held)]
+        self._left_behind = set(world.hosts if unblocked else self._left_behind) - {*standbys, *unblocked}
         self._current = [host for host in standbys if world.oracles.is_current(host.promotable_replica())]
         if any(host.domain and host.storage == "works" for host in world.hosts):
             self._wasted = []
@@ -300,9 +384,14 @@ class LivenessOracle:
         """
         world = self._world
         owner = next((host for host in world.hosts if host.domain or host.rebooting), None)
-        if world.network.cut or world.has_guest_ended or any(each.is_kept_off for each in world.hosts):
+        owners = [host for host in world.hosts if host.domain or (host.record.term and host.record.is_owner)]
+        involved = [*owners, *self._standbys]
+        ends = {"etcd", *(host.name for host in involved)}
+        if any({one, other} <= ends for _, one, other in world.network.cut):
             return True
-        if owner and (owner.rebooting or (owner.domain and owner.domain.buffer and not owner.engine)):
+        if any(each.is_kept_off for each in world.hosts):
+            return True
+        if owner and owner.domain and owner.domain.buffer and not owner.engine:
             return True
         for host in world.hosts:
             if host in self._standbys and host.secondary and host.secondary.is_stopping:
@@ -311,11 +400,19 @@ class LivenessOracle:
             if host in self._standbys and (not is_fit or self._has_lost_secondary(host) or host.start_fails):
                 return True
         if isinstance(world, Cluster):
-            is_drained = any(host.after_boot.drain for host in world.etcd.hosts.values())
+            is_drained = any(each.after_boot.drain and each.name in ends for each in world.etcd.hosts.values())
             up = [host for host in world.hosts if host.powered]
-            is_last_shutdown = all(map(_is_shutting_down, up)) or not any(map(_is_shutting_down, up))
+            is_last_shutdown = all(map(_is_shutting_down, up)) or not any(map(_is_shutting_down, involved))
             return bool(world.etcd.spec.move_to) or is_drained or not world.etcd.quorum or not is_last_shutdown
         return False
+
+
+def _owner(world: Cluster) -> ClusterHost:
+    return next(host for host in world.hosts if host.id == world.etcd.record.owner)
+
+
+def _standby(world: Cluster) -> ClusterHost | None:
+    return next((host for host in world.hosts if host.id == world.etcd.record.standby), None)
 
 
 def _may_relinquish(host: Host) -> bool:

@@ -13,14 +13,14 @@ from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
+from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield, NextAction
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.colo import ColoMode
-from tests.support.simulation.event_loop import SECOND, Thread
+from tests.support.simulation.event_loop import SECOND, TICK, Thread
 from tests.support.simulation.fence import SWITCHING, PowerSwitch
 from tests.support.simulation.host import NAME, UUID, Domain, Host
 from tests.support.simulation.oracles import Data
@@ -156,13 +156,13 @@ class PairHost(Host):
         if self.primary_due_ns is not None and self.world.now >= self.primary_due_ns and not self.rebooting:
             self.start_primary()
 
-    def start_primary(self, unprotected: Problem | None = None) -> None:
+    def start_primary(self, unprotected: Problem | None = None, failed_yield: FailedYield | None = None) -> None:
         if "engine" in self.frozen:
             return
         self.primary_due_ns = None
         if self.domain and not self.engine:
             try:
-                self.engine = PairEngine(self, unprotected)
+                self.engine = PairEngine(self, unprotected, failed_yield)
             except StateError:
                 self.domain.state_error_ns = self.world.now
                 self.restart_primary()
@@ -191,8 +191,8 @@ class PairEngine(primary.Engine):
 
     host: PairHost
 
-    def __init__(self, host: PairHost, unprotected: Problem | None) -> None:
-        super().__init__(host, PeerAddress(host.other.name, 1), unprotected, host.world.fence_delay_ns)
+    def __init__(self, host: PairHost, unprotected: Problem | None, failed_yield: FailedYield | None) -> None:
+        super().__init__(host, PeerAddress(host.other.name, 1), unprotected, host.world.fence_delay_ns, failed_yield)
 
     def execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:
@@ -218,7 +218,7 @@ class PairEngine(primary.Engine):
         if status.decision == SwitchedOver():
             host.destroy_domain()
         if self.store_exit(status) and action is NextAction.NEW_TERM:
-            host.start_primary(status.unprotected)
+            host.start_primary(status.unprotected, status.failed_yield)
             return
         exits = action in (NextAction.LEAVE, NextAction.EXIT)
         if exits:
@@ -259,6 +259,11 @@ class PairSecondary(secondary.Secondary):
                 self._fence_cancelled = True
             case _:
                 super().execute(step)
+
+    def _promote(self, term: int) -> Iterator[float]:
+        while self.host.storage == "hangs":
+            yield TICK
+        yield from super()._promote(term)
 
     def _fence(self, attempt: int, term: int, epoch: int) -> Iterator[float]:
         """As Fencer.fence(), which would block."""

@@ -15,11 +15,11 @@ from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.owner.arbiter import FailedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
-from checkpointd.ha.position import PositionWriter
-from checkpointd.hypervisor.base import SuspendState
+from checkpointd.ha.position import PositionWriter, position_of
+from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, translation
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
 from checkpointd.primary.machine.scheduler import NEVER, Fixed, OutputDriven
 from checkpointd.primary.send.sender import LATE_ACK_NS
 from checkpointd.primary.status import not_ready
@@ -99,7 +99,12 @@ class Engine(Process):
     """Protects the host's domain. Only the pages that a load has dirtied take time to send, also in a full sync."""
 
     def __init__(
-        self, host: Host, peer: PeerAddress, unprotected: Problem | None = None, fence_delay_ns: int | None = None
+        self,
+        host: Host,
+        peer: PeerAddress,
+        unprotected: Problem | None = None,
+        fence_delay_ns: int | None = None,
+        failed_yield: FailedYield | None = None,
     ) -> None:
         """Attach as _protect() in primary/main.py does. Raises StateError."""
         super().__init__(host.world, "engine", host.frozen)
@@ -125,10 +130,12 @@ class Engine(Process):
             term=self.term,
             handed_over=e.SendHandover(handed_over.epoch, handed_over.fault) if handed_over else None,
             last_yield=before.yield_since_boot(host.boot_id),
+            failed_yield=failed_yield,
         )
         if handed_over:
             host.pause(domain)
-        self._position = PositionWriter(self.term, self._store_position, lambda job: self.after(LATENCY, job))
+        stored = position_of(host.record, host.stored_position)
+        self._position = PositionWriter(self.term, self._store_position, lambda job: self.after(LATENCY, job), stored)
         if not domain.buffering:
             self._position.unbuffered(self.machine.epoch)
         self.overrides: Mapping[str, str] = {}
@@ -438,9 +445,8 @@ class Engine(Process):
             host.resume(domain)
             return e.ArenaOverflow(pages)
         self._arenas[step.arena], self._has_checkpoint = (domain.dirty_log.take(pages, now), domain.memory), True
-        closed = domain.output_epoch if step.close_output else None
-        domain.buffering |= step.close_output
-        domain.output_epoch += step.close_output
+        closed, domain.buffering = domain.output_epoch, True
+        domain.output_epoch += 1
         if step.last:
             self._last_epoch = step.epoch
             host.suspend(domain)
@@ -511,12 +517,13 @@ class Supervisor(Process):
         if self._is_replaced():
             self.alive = False
             return
-        if self._domain.end and isinstance(self._message, m.EngineLost):
+        keeps_replica = self._domain.damaged and self._domain.end in (EndReason.CRASH, EndReason.REBOOT)
+        if self._domain.end and isinstance(self._message, m.EngineLost) and not keeps_replica:
             self._message = m.End(self._domain.end)
         if isinstance(self._message, m.EngineLost):
             failed_ns = self._domain.state_error_ns
             stranded = self._domain.buffering and failed_ns is not None and self.loop.now - failed_ns < STATE_ERROR_NS
-            guest = m.GuestCondition.STRANDED if stranded else m.GuestCondition.RUNNING
+            guest = m.GuestCondition.STRANDED if stranded or keeps_replica else m.GuestCondition.RUNNING
             self._message = replace(self._message, guest=guest)
         self._connection.maintain()
         self._connection.send(self._hello, self._message)

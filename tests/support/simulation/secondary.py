@@ -14,15 +14,18 @@ from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.ha import start_rules
-from checkpointd.ha.containment import compare
+from checkpointd.ha.containment import VolumeProbe, compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
+from checkpointd.ha.handovers import superseded_domain
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.pair import proves_reboot
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.ha.term import Cause
 from checkpointd.secondary.colo.machine import ReplicaChanged, VmRequested
 from checkpointd.secondary.disk.apply_lag import SLOW_FLUSH
+from checkpointd.secondary.guest import boot_request
 from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
@@ -39,7 +42,7 @@ from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.server import Peer, ReplicationServer
 from tests.support.simulation.colo import SecondaryVm
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
-from tests.support.simulation.host import NAME, UUID, Host
+from tests.support.simulation.host import NAME, UNREACHABLE, UUID, Host
 from tests.support.simulation.oracles import Data
 
 POLICY = FailoverPolicy(engine_restart_ns=15 * SECOND, late_fence_ns=5 * SECOND)  # the defaults
@@ -72,6 +75,7 @@ class Secondary(Process):
         self.is_stopping = False  # it has received SIGTERM
         self.has_volume_open = False  # exclusively, from the start of a session until the guest is started
         self.agent_contact = AgentContact(Clock(lambda: self.loop.now))
+        self._hung_probe_ns = -1  # when a start gate first asked during the present storage fault
         self._heartbeat, self._heartbeat_ns = m.Heartbeat(0, 0, 0, 0, 0), 0  # the last one
         self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
         self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
@@ -87,6 +91,10 @@ class Secondary(Process):
                 self.loop.publish(f"{self.host}: secondary exits")
                 self.host.kill_secondary()
                 return
+            if self.machine.state is SecondaryState.INVALIDATED:
+                self.handle(ev.RecordLoaded(self.host.record))
+        if self.machine.has_claimed:
+            self.handle(ev.FitnessChanged(self.host.standby_fitness, self.machine.peer_fitness))
         if self.machine.state in PROMOTED:
             self.handle(ev.GuestPolled(self.host.domain is not None, now))
         if (unreachable_ns := self.detector.tick(now) if self.detector else 0) is not None:
@@ -121,22 +129,48 @@ class Secondary(Process):
 
     def objection(self, key: str, boot_id: str, source: Lineage, arbiter: ArbiterKind, term: int) -> Problem | None:
         """Reply to the start gate of the host with this key and boot ID."""
-        peer, hello = self.connections.peer, self.connections.hello
-        request = m.StartRequest(UUID, source.generations, machine=boot_id)
-        if peer and hello and peer.key.decode() == key and proves_reboot(request, hello):
+        request = m.StartRequest(
+            UUID,
+            source.generations,
+            source.domain,
+            arbiter=arbiter,
+            adopted_term=term,
+            disks=source.disks,
+            machine=boot_id,
+        )
+        if rebooted := proves_reboot(request, Peer(key.encode(), b"", key), self.connections.session):
             self.handle(ev.PeerRebooted())
+        if (volumes := self._probe_for_boot()) is None:
+            return UNREACHABLE
         self.handle(ev.RecordLoaded(self.host.record))
         host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
-        disks = compare(host.record, [host.probe], source, {})
-        handover = host.domain.handover if host.domain else None
-        is_stale = handover and handover.applies_to(host.record) and handover.is_superseded_by(source.generations)
-        running = host.domain is not None and not is_stale
+        running = host.domain is not None and not superseded_domain(
+            host.domain.handover, host.record, source.generations
+        )
+        if not running and (
+            early := boot_request.reply_in_takeover(
+                self.machine, self.handle, host.record, request, volumes, rebooted=rebooted
+            )
+        ):
+            return early.objection
+        disks = boot_request.compare(host.record, volumes, request, never_ran=self.machine.has_relinquished)
         refusal = start_rules.objection(
             host.record, disks, running=running, replica=replica, arbiter=arbiter, term=term
-        )
+        ) or boot_request.sync_relinquish(host.store, host.record, request)
         if refusal is None:
             self.handle(ev.BootPermitted(Sender(arbiter, key, term)))
         return refusal or (start_rules.UP_TO_DATE if self.machine.up_to_date.may_be_set else None)
+
+    def _probe_for_boot(self) -> list[VolumeProbe] | None:
+        """Return the volumes for the reply to a start gate; None: there is no reply yet, because the probe hangs."""
+        host, now = self.host, self.loop.now
+        if host.storage == "works" or not (unread := boot_request.unread_volumes(host.record)):
+            return [host.probe]
+        if self._hung_probe_ns < host.storage_since_ns:
+            self._hung_probe_ns = now
+        is_stalled = self.has_volume_open and host.storage_has_hung_for(io_stall.LIMIT)
+        is_known = host.storage == "fails" or is_stalled or now - self._hung_probe_ns >= io_stall.LIMIT * SECOND
+        return unread if is_known else None
 
     def send(self, peer: Peer, message: m.Message, *, session: int, term: int) -> None:
         """The part of ReplicationServer that the product's classes use here."""
@@ -169,6 +203,7 @@ class Secondary(Process):
             return
         if self.detector and hello.session == machine.session.number:
             self.detector.on_message(self.loop.now)
+        self.handle(ev.FitnessChanged(self.host.standby_fitness, self._heartbeat.fitness))
         here = self.host.domain is not None and (machine.is_idle or machine.failed_over)
         self.handle(self.connections.on_hello(peer, hello, self.host.record, guest_here=here))
 
@@ -249,8 +284,8 @@ class Secondary(Process):
                 ready = self.machine.state is SecondaryState.STANDBY and not self._not_ready()
                 fitness, dropped = self.host.standby_fitness, self.machine.session.dropped_epoch
                 ack = m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=fitness, dropped_epoch=dropped)
-                first, last = EpochId(self.machine.term, self.machine.session.first_epoch), self.host.journal_epoch
-                synced = last.number if last >= first else 0
+                last = self.host.journal_epoch
+                synced = last.number if last.term == self.machine.term else 0
                 reply(replace(ack, storage_responds=self.host.storage_responds, synced_epoch=synced))
             case ev.Alarm() | ev.LogExitDelay():  # only for the log
                 pass
@@ -258,7 +293,9 @@ class Secondary(Process):
                 peer, hello = self.connections.start_session(step)
                 self.detector = FailureDetector(PEER_TIMEOUT_NS, 0, int(TICK * SECOND), self.loop.now)
                 self._received.clear()
-                self.replica_thread.submit(lambda: self.post(self._open_disks(peer, hello)))
+                self._heartbeat = replace(self._heartbeat, fitness=NO_EVIDENCE)
+                if not step.postponed:
+                    self.replica_thread.submit(lambda: self.post(self._open_disks(peer, hello)))
                 self.record_thread.submit(lambda: self.failover_log.clear(UUID))
             case ev.SendHelloAck(session, last_epoch, replica):
                 term, process = self.connections.accept(session).term, HostIdentity(self.host.boot_id, 1, 1)
@@ -274,9 +311,12 @@ class Secondary(Process):
             case ev.DropReplica() | ev.InvalidateEpoch():
                 self.acked = None
                 self.replica_thread.submit(self._drop)
-            case ev.StoreClaim() | ev.CancelPromotion():
+            case ev.StoreClaim() | ev.CancelPromotion(interrupts=False):
                 self.replica_thread.submit(lambda: self._prepare_write(step))
-            case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord():
+            case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord() | ev.CancelPromotion():
+                if isinstance(step, ev.AdoptRecord) and step.successor.cause is Cause.RELINQUISH:
+                    self.failover_log.forbid_start(UUID)
+                    self.replica_thread.submit(lambda: self.failover_log.allow_start(UUID))
                 self.record_thread.submit(lambda: self.post(self.store(step)))
             case ev.StartGuest():
                 term = self.machine.term
@@ -343,7 +383,8 @@ class Secondary(Process):
                 return
             self.host.world.oracles.overridden |= self.machine.overridden and not write.complete
             self.sync_disks()
-        self.record_thread.submit(lambda: self.post(self.store(write)))
+        if write == self.machine.writing:
+            self.record_thread.submit(lambda: self.post(self.store(write)))
 
     def store(self, write: ev.RecordWrite) -> ev.RecordStored | ev.RecordFailed:
         host = self.host

@@ -7,6 +7,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from checkpointd.util import failpoints
 from tests.support.lab import bootdisk
 from tests.support.lab.guests import ADDRESS, MAC
 from tests.support.lab.requirements import run
@@ -138,6 +139,25 @@ def pair_owner_reboots(site: Site) -> None:
     site.a.power_on()
     site.a.run(f"xl create {FILE}", "is not started", code=None)
     site.served_by(site.b)
+
+
+@step(after=pair_prepare)
+def pair_takeover_fails(site: Site) -> None:
+    """A secondary that cannot start the guest returns it to the rebooted owner, which boots and protects it."""
+    a, b = site.a, site.b
+    b.run(f"systemctl set-environment {failpoints.ENVIRONMENT}=secondary.before-start=fail+again")
+    b.run(f"systemctl restart {SECONDARY}; systemctl unset-environment {failpoints.ENVIRONMENT}")
+    a.run(f"systemctl start {PRIMARY}; sync")
+    site.protected_on(a)
+    with b.logs("-> failed"):
+        site.cut_power(a)
+    a.power_on()
+    with b.logs("is returned to its primary"):
+        a.run(f"xl create {FILE}", "is not started", code=None)
+    a.run(f"xl create {FILE}")
+    site.served_by(a, booted=True)
+    a.run(f"systemctl start {PRIMARY}")
+    site.protected_on(a)
 
 
 @step(after=pair_protect)
@@ -290,6 +310,28 @@ def pair_hotplug(site: Site) -> None:
     a.run(f"systemctl show --property NRestarts {PRIMARY}", "=0")
     assert site.protected_on(a)["primary"]["disks"]["bytes"] == debian.SIZE + (2 << 20)
     a.run("xl pause web; sleep 6; xl list web; xl unpause web", " --p")
+
+
+@step(after=pair_prepare)
+def pair_handed_over(site: Site) -> None:
+    """The new owner loses power after a switchover, and boots the guest although its old domain still exists."""
+    a, b = site.a, site.b
+    fault = f"{failpoints.ENVIRONMENT}=primary.before-destroy=fail"  # the primary exits, and leaves its paused domain
+    with a.logs("-> protected"):
+        a.run(f"systemd-run -u manual -p KillMode=process -E {fault} checkpointd primary --domid $(xl domid web)")
+    site.protected_on(a)
+    a.checkpointd("switchover web || true", r"now\s+runs\s+on|has\s+exited")
+    site.served_by(b)
+    # The start gate queries the former owner only once a primary has stored its port. A clean exit would remove that.
+    b.run(f"systemctl --no-block start {PRIMARY}")
+    b.run(f"""until grep -q '"port":[1-9]' /var/lib/checkpointd/guests/{UUID}.json; do sleep 0.3; done; sync""")
+    site.cut_power(b)
+    b.power_on()
+    b.run(f"xl create {FILE}", r"no\s+secondary\s+listens", code=None)
+    a.run(f"systemctl start {SECONDARY}; xl list web", " -[-b]p")
+    b.run(f"xl create {FILE}")
+    site.served_by(b, booted=True)
+    a.run(f"xl list web; systemctl --no-block start {PRIMARY}; while xl domid web; do sleep 1; done", " -[-b]p")
 
 
 @step(after=pair_prepare)

@@ -51,7 +51,7 @@ def prepare(host: OwnedHost, line: str) -> None:
 def boot_only_after_the_advised_command(host: OwnedHost) -> None:
     with pytest.raises(OwnershipError) as refusal:
         host.boot()
-    assert run(host, re.findall(r"`checkpointd (disk accept .*)`", str(refusal.value))[0]) == 0
+    assert run(host, re.findall(r"`checkpointd (disk accept [^`]*)`", str(refusal.value))[0]) == 0
     host.boot()
 
 

@@ -28,7 +28,7 @@ from checkpointd.ha.ownership import (
     VolumeRecord,
 )
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
-from checkpointd.util.domain_info import GENERATIONS_MAX
+from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.examples.records import failed_over
 
@@ -420,3 +420,27 @@ def test_model_forced_failover_that_inherits_an_incomplete_generation_is_detecte
     monkeypatch.setattr(Ownership, "standalone", lambda record, term, inherit: STANDALONE(record, term, inherit=True))
     with pytest.raises(AssertionError, match="acknowledged writes are overwritten"):
         play(2, careful=False)
+
+
+@pytest.mark.parametrize(
+    "volume", [replace(DISK, evidence=NO_EVIDENCE), replace(DISK, identity=""), replace(DISK, identity="2", blank=True)]
+)
+def test_owner_with_a_lost_volume_advises_a_failover_only_to_a_standby_of_a_pair(volume: VolumeProbe) -> None:
+    def hint(record: Ownership) -> str:
+        refusal = start_rules.may_start(record, StartAttempt("d", [volume]), None)
+        assert refusal is not None
+        assert "`checkpointd disk accept web`" in refusal.hint
+        return refusal.hint
+
+    for record in (PROTECTED, ENDED):
+        assert "run `checkpointd failover web --force` on beta" in hint(record)
+        assert "may be missing confirmed writes" in hint(record)
+    for record in (PROMOTED, FORCED, replace(PROTECTED, arbiter=ArbiterKind.CLUSTER)):
+        assert "failover" not in hint(record)
+
+
+def test_standby_with_only_disks_advises_a_failover_and_names_its_risk() -> None:
+    refusal = start_rules.may_start(STANDBY.without_replica(), BOOT, None)
+    assert refusal is not None
+    assert "run `checkpointd failover web --force` here" in refusal.hint
+    assert "may be missing confirmed writes" in refusal.hint

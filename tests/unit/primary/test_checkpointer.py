@@ -30,7 +30,7 @@ def test_checkpoint_plugs_output_before_capture(*, buffering: bool) -> None:
     calls.take.return_value = Mock(resume_status=0, status=0, closed=[7], pages=1, zeros=0, gone=0)
     calls.output.table = 1
     checkpointer = Checkpointer(Mock(output=calls.output), calls, None, Mock(), Mock(), Mock())
-    staged = checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=True, buffering=buffering))
+    staged = checkpointer.checkpoint(e.Checkpoint(0, 1, 0, buffering=buffering))
     assert isinstance(staged, e.Staged)
     assert staged.closed == 7
     assert calls.mock_calls[0] == call.output.plug()
@@ -61,10 +61,11 @@ def staged_with(
         return Mock(resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, pause_ns=0)
 
     calls.take = take
+    calls.output.table = 1 if output_closed else None
     domain = Mock(output=calls.output)
     domain.ended.return_value = None
     checkpointer = Checkpointer(domain, calls, capture, Mock(), Mock(), Mock())
-    return checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=bool(output_closed))), calls, checkpointer
+    return checkpointer.checkpoint(e.Checkpoint(0, 1, 0)), calls, checkpointer
 
 
 @pytest.mark.parametrize("output_closed", [[7], []], ids=["buffering", "unbuffered"])
@@ -105,7 +106,7 @@ def test_checkpoint_with_write_log_overflow_is_undone(disks: FakeDisks) -> None:
     checkpointer = Checkpointer(
         Mock(output=calls.output), calls, DiskCapture(disks, 1, Mock(), Mock()), Mock(), Mock(), Mock()
     )
-    assert checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=True)) == e.WriteLogOverflow()
+    assert checkpointer.checkpoint(e.Checkpoint(0, 1, 0)) == e.WriteLogOverflow()
     assert calls.mock_calls[-2:] == [call.requeue(0), call.output.unplug()]
 
 
@@ -132,7 +133,7 @@ def capturing(disks: FakeDisks, during: Callable[[], object], status: int = 0) -
     return Checkpointer(calls, calls, capture, Mock(), Mock(), Mock()), calls
 
 
-BUFFERED = e.Checkpoint(0, 2, 0, close_output=True, buffering=True)
+BUFFERED = e.Checkpoint(0, 2, 0, buffering=True)
 CAPTURES: dict[str, Callable[[Checkpointer], e.PrimaryEvent]] = {
     "checkpoint": lambda each: each.checkpoint(BUFFERED),
     "precopy": lambda each: each.precopy(e.Precopy(0, 2, 0)),

@@ -42,10 +42,10 @@ class FsyncGuest(Guest):
             self._refuses_at = None
             self.inbox.append((end, e.SuspendDelayed(SuspendState.RUNNING)))
 
-    def step(self, now: int, last_contact: int, round_trip_ns: int) -> None:
+    def step(self, now: int, last_contact: int, round_trip_ns: int, delay_ns: int) -> None:
         if reports := self._late and not self._result:
             self._result = now, e.SuspendDelayed(SuspendState.SUSPENDED)
-        super().step(now, last_contact, round_trip_ns)
+        super().step(now, last_contact, round_trip_ns, delay_ns)
         if reports:
             self._late = False  # the driver resumes it, unless an instruction has used the suspend
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -217,6 +218,59 @@ def test_syncs_that_share_a_slow_link_are_never_abandoned(megabits: int) -> None
     host = Host([Guest(Load(), 8 * MIB, think_ns=1000 * SECOND) for _ in range(4)], megabits * MEGABIT)
     host.protect(within_s=1.1 * 32 * MIB / host.link)
     assert all(guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED] for guest in host.guests)
+
+
+@pytest.mark.parametrize("megabits", [1, 3, 10, 30])
+@pytest.mark.parametrize("ram", [MIB // 2, MIB, 3 * MIB // 2, 4 * MIB, 12 * MIB])
+@pytest.mark.parametrize("was_fast", [False, True])
+def test_sync_that_starts_with_too_large_a_window_is_not_abandoned(megabits: int, ram: int, was_fast: bool) -> None:
+    """The initial window, or that of a link that was faster, would hold all of the guest's memory."""
+    guest = Guest(IDLE, ram, request_ns=2 * MS, think_ns=200 * MS, in_cluster=True)
+    host = Host([guest], megabits * MEGABIT, first_ack_ns=1500 * MS)
+    if was_fast:
+        host = replace(slowed(guest, host.link), first_ack_ns=host.first_ack_ns)
+        guest.inbox.append((host.now, e.ReplicaRejected("audit")))
+        host.run(0.1)
+    host.protect(within_s=5 + 1.5 * ram / host.link)
+    host.run(5)
+    assert PrimaryState.INVALIDATING not in guest.states
+    assert not [step for step in guest.log if isinstance(step, e.Warn)], "the guest does not write too fast"
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
+@pytest.mark.parametrize("in_cluster", [False, True])
+def test_sync_continues_as_precopy_while_acks_take_seconds(in_cluster: bool) -> None:
+    """The parts are too small for a measurement of the rate, so admission control does not apply."""
+    guest = Guest(IDLE, IDLE.working_set, request_ns=2 * MS, think_ns=200 * MS, in_cluster=in_cluster)
+    host = Host([guest], ack_ns=3500 * MS)
+    host.run(15)
+    assert not guest.machine.output.buffering
+    host.ack_ns = 0
+    host.protect(within_s=5)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+
+
+@pytest.mark.parametrize("ack_ms", [1000, 1500])
+def test_parts_of_a_sync_do_not_shrink_if_a_starved_host_delays_each_ack(ack_ms: int) -> None:
+    """The delay does not depend on a part's size, so parts of 64 KiB would take that long for each 64 KiB."""
+    guest = Guest(IDLE, 64 * MIB, request_ns=1000 * SECOND)
+    Host([guest], ack_ns=ack_ms * MS, delay_ns=ack_ms * MS // 5).protect(within_s=80 * ack_ms / 1000)
+
+
+@pytest.mark.parametrize("megabits", [1, 10, 100])
+@pytest.mark.parametrize("delay_ms", [100, 1000])
+def test_late_heartbeats_on_a_slow_link_delay_no_client_at_the_end_of_a_sync(megabits: int, delay_ms: int) -> None:
+    guest = client_of(IDLE, 16 * MIB)
+    host = Host([guest], megabits * MEGABIT, delay_ns=delay_ms * MS)
+    host.protect(within_s=10 + 1.5 * guest.ram / host.link)
+    host.run(5)
+    assert PrimaryState.INVALIDATING not in guest.states
+    assert guest.longest_wait(host.now) <= LIMIT
+
+
+def test_sync_of_a_guest_without_clients_completes_although_acks_stay_slow() -> None:
+    guest = Guest(IDLE, IDLE.working_set, request_ns=1000 * SECOND)
+    Host([guest], ack_ns=3500 * MS).protect(within_s=60)
 
 
 def test_planted_suspension_without_a_limit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,7 +68,6 @@ class SecondaryModel:
 class Driver(RuleBasedStateMachine):
     """Guest, driver and secondary around one machine."""
 
-    depth = 8
     fences = False
     has_disks = False
 
@@ -101,10 +100,7 @@ class Driver(RuleBasedStateMachine):
         self.finished: e.Exit | None = None
         self.synced = False  # the secondary has every page that is not dirty
         self.machine = p.PrimaryMachine(
-            replace(BASE, output_depth=self.depth, disks=self.has_disks),
-            PairOwnerArbiter(FENCE_DELAY_NS if self.fences else None),
-            1,
-            self.now,
+            replace(BASE, disks=self.has_disks), PairOwnerArbiter(FENCE_DELAY_NS if self.fences else None), 1, self.now
         )
         self.stopped = False  # the guest is suspended or paused for a switchover
         self.throttled = False  # it is suspended by flow control
@@ -126,7 +122,7 @@ class Driver(RuleBasedStateMachine):
                 assert not todo, "an instruction with an immediate result must be the last of its batch"
                 todo += self.machine.handle(follow, self.now)
 
-    def stage(self, arena: int, part: int, epoch: int, *, final: bool, close: bool) -> e.PrimaryEvent:
+    def stage(self, arena: int, part: int, epoch: int, *, final: bool) -> e.PrimaryEvent:
         assert not self.in_use[arena], "staged into an arena that is in use"
         assert not self.carried[arena], "staged into while it owns dirty bits"
         assert self.copied or not self.has_disks, "memory before the disks"
@@ -142,7 +138,7 @@ class Driver(RuleBasedStateMachine):
         if not final:  # a page that the secondary already has is not staged, but its bit is consumed
             taken = {n for n in taken if self.known.get(n) != self.guest[n]}
         closed = None
-        if final and close:
+        if final:
             self.closed += 1
             closed = self.closed
             self.buffering = True
@@ -200,11 +196,11 @@ class Driver(RuleBasedStateMachine):
                 assert self.stopped
                 self.handed_over = True
             case e.Precopy(arena, epoch, part):
-                return self.stage(arena, part, epoch, final=False, close=False)
+                return self.stage(arena, part, epoch, final=False)
             case e.CaptureDisks():
                 return self.stage_disks(step)
-            case e.Checkpoint(arena, epoch, part, close_output=close):
-                result = self.stage(arena, part, epoch, final=True, close=close)
+            case e.Checkpoint(arena, epoch, part):
+                result = self.stage(arena, part, epoch, final=True)
                 assert step.throttled == self.throttled
                 assert not (self.throttled and self.captured), "two checkpoints in one suspension"
                 self.stopped, self.captured = step.last and isinstance(result, e.Staged), True
@@ -552,10 +548,6 @@ class Driver(RuleBasedStateMachine):
             assert self.buffering
 
 
-class DepthOne(Driver):
-    depth = 1
-
-
 class Fencing(Driver):
     fences = True
 
@@ -599,10 +591,9 @@ def test_model_detects_unplug_before_fencing_completes(planted: bool) -> None:
 
 TestDriver = Driver.TestCase
 TestPunctual = Punctual.TestCase
-TestDepthOne = DepthOne.TestCase
 TestFencing = Fencing.TestCase
 TestWithDisks = WithDisks.TestCase
 # The variants share their rules. tests/campaign/test_models.py runs many more examples of each.
-for case in (TestDriver, TestPunctual, TestDepthOne, TestFencing, TestWithDisks):
+for case in (TestDriver, TestPunctual, TestFencing, TestWithDisks):
     case.settings = settings(max_examples=75, stateful_step_count=60, deadline=None, derandomize=True)
 del case  # or it would be collected as a test, again

@@ -97,6 +97,13 @@ def test_full_sync_makes_volumes_consistent(host: Host) -> None:
     assert host.budget.used == 0
 
 
+@pytest.mark.parametrize(("term", "expected"), [(1, 1), (2, 0)])
+def test_synced_epoch_of_an_earlier_session_is_reported_only_in_its_term(host: Host, term: int, expected: int) -> None:
+    host.full_sync()
+    host.disks.begin(INFO, term, 1000, ANY_VOLUME)
+    assert host.disks.synced_epoch == expected
+
+
 def test_full_sync_with_missing_region_is_refused(host: Host) -> None:
     host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     with pytest.raises(DiskError, match="ended after"):
@@ -172,9 +179,9 @@ def test_admit_full_budget_succeeds_after_sync(host: Host) -> None:
 
 def test_resync_full_buffer_succeeds_after_sync(host: Host) -> None:
     host.disks.begin(INFO, 1, 1, ANY_VOLUME)
-    host.disks.admit(1, ALL, final=False, no_replica=True)
+    host.disks.admit(1, ALL[:1], final=False, no_replica=True)
     assert host.xvda() == b"?" * 512
-    more = [written(0, 512, b"y" * 512)]
+    more = [*ALL[1:], written(0, 512, b"y" * 512)]
     with pytest.raises(JournalFullError):
         host.disks.admit(1, more, final=True, no_replica=True)
     assert host.disks.sync()
@@ -185,7 +192,7 @@ def test_resync_full_buffer_succeeds_after_sync(host: Host) -> None:
 
 def test_resync_write_error_ends_session_inconsistent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.disks.begin(INFO, 1, 1, ANY_VOLUME)
-    host.disks.admit(1, ALL, final=False, no_replica=True)
+    host.disks.admit(1, ALL[:1], final=False, no_replica=True)
     with monkeypatch.context() as broken:
         broken.setattr(DirectFile, "write", Mock(side_effect=OSError(5, "it is broken")))
         assert not host.disks.sync()
@@ -199,7 +206,7 @@ def test_resync_write_error_ends_session_inconsistent(host: Host, monkeypatch: p
 
 def test_resync_write_error_during_final_part_stays_inconsistent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.disks.begin(INFO, 1, 1, ANY_VOLUME)
-    host.disks.admit(1, ALL, final=False, no_replica=True)
+    host.disks.admit(1, ALL[:1], final=False, no_replica=True)
 
     add_records = WriteSet.add_records
 
@@ -211,7 +218,7 @@ def test_resync_write_error_during_final_part_stays_inconsistent(host: Host, mon
 
     monkeypatch.setattr(WriteSet, "add_records", interrupted)
     with pytest.raises(DiskError):
-        host.disks.admit(1, [written(0, 0, b"x" * 512)], final=True, no_replica=True)
+        host.disks.admit(1, ALL[1:], final=True, no_replica=True)
     assert host.disks.synced is None
 
 

@@ -72,7 +72,7 @@ class Hosts:
             self.disks.close()
             self.connect()
 
-    def send(self, *, final: bool = False) -> None:
+    def send(self, *, final: bool = False, sync: bool = True) -> None:
         self.capture.take(0, KEY, self.guest.write_log.close_epoch(), self.epoch if final else None)
         writes, *others = (
             section.join([bytes(frame.payload) for frame in self.capture.frames(0) if frame.kind is section.kind])
@@ -81,7 +81,8 @@ class Hosts:
         self.disks.admit(self.epoch, writes, *others, final=final, no_replica=True)
         if final:
             self.disks.commit(self.epoch)
-        self.disks.sync()
+        if sync:
+            self.disks.sync()
         self.capture.release(0)
 
     def copy(self, regions: int) -> None:
@@ -133,6 +134,19 @@ def test_checkpoint_with_a_missing_region_is_refused(hosts: Hosts, cause: str) -
         hosts.send(final=True)
     assert not hosts.disks.end(EndReason.POWEROFF)
     assert hosts.recovered() == [b"\0"] * len(CHANGED)
+
+
+@causes
+@pytest.mark.parametrize("hosts", [64 << 10], indirect=True)
+def test_direct_resync_is_on_the_volumes_before_its_checkpoint(hosts: Hosts, cause: str) -> None:
+    """Otherwise clients would wait for those writes, because the checkpoint starts to buffer output."""
+    hosts.start_resync(cause)
+    while hosts.capture.to_copy:
+        hosts.disks.sync()
+        hosts.guest.copy_some()
+        hosts.send(sync=False)
+    assert hosts.disks.store
+    assert not hosts.disks.store.waiting
 
 
 def test_resume_point_beyond_a_missing_region_is_refused(hosts: Hosts) -> None:

@@ -17,7 +17,7 @@ from checkpointd.daemon.states import SecondaryState
 from checkpointd.daemon.status import ReplicaDiskStatus, ReplicaStatus
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.native.write_log import REGION_BYTES
-from checkpointd.secondary.disk import DirectFile, JournalFullError, files, replica, undo
+from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, files, replica, undo
 from checkpointd.secondary.disk.recovery import Recovered, recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
@@ -200,8 +200,8 @@ def test_each_read_for_the_undo_log_counts_as_progress(secondary: Secondary, mon
         steps.setdefault((offset, length), secondary.progressed.call_count)
         return read(file, offset, length)
 
-    secondary.disks.admit(secondary.epoch, scattered, (), None, IN_SYNC, final=False, no_replica=True)
     monkeypatch.setattr(DirectFile, "read", counted)
+    secondary.disks.admit(secondary.epoch, scattered, (), None, IN_SYNC, final=False, no_replica=True)
     assert secondary.disks.sync()
     assert len({steps[at, 4096] for at in range(0, SIZE, 8192)}) == len(scattered)
 
@@ -354,7 +354,7 @@ def test_resync_that_fills_the_file_system_is_rolled_back_to_holes(sparse: Secon
     sparse.send(0, noise(1))
     assert 0 < sparse.log.stat().st_size < PIECE // 8, "holes are logged without data"
     with filled(sparse.volume.parent):
-        with pytest.raises(AssertionError, match="no space left"):
+        with pytest.raises(DiskError, match="no space left"):
             sparse.send(PIECE, noise(2, 2 * PIECE))
         sparse.recover()
     assert sparse.contains(bytes(SIZE))

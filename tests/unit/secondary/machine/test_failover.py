@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,10 +13,14 @@ from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.standby import problems
 from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
+from checkpointd.ha.standby.pair import proves_reboot
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.wire.messages import Hello, StartRequest
+from checkpointd.wire.server import Peer
 from tests.support.rigs.secondary_machine import (
     CLAIM,
     DEAD,
@@ -189,6 +194,26 @@ def test_failed_fence_same_cause_after_commit_alarms_again() -> None:
     assert of_kind(ev.Alarm, feed(secondary, ev.FenceDone(4, NOT_FENCED, 0)))
 
 
+def test_start_request_proves_a_reboot_only_from_the_sessions_host_for_a_guest_with_disks() -> None:
+    info = DomainInfo(UUID, 4, "web", 8, 8, "xen", HostIdentity("boot/container", 0, 0), disks={"xvda": 1 << 20})
+    primary, first = Peer(b"key", b"engine", "192.0.2.1"), Hello(1, 1, info, 1, bytes(32), b"", 1, resume=False)
+    session = primary, replace(first, generations=("a", "b"))
+    sender, request = replace(primary, route=b"gate"), StartRequest(UUID, ("a", "b"), machine="next boot")
+    cases = {
+        "reboot": (request, sender, session),
+        "no session": (request, sender, None),
+        "another machine at the same address": (request, replace(sender, key=b"other"), session),
+        "a clone at another address": (request, replace(sender, address="192.0.2.9"), session),
+        "the same boot, outside the container": (replace(request, machine="boot"), sender, session),
+        "no domain is being started": (replace(request, machine=""), sender, session),
+        "delayed since an earlier boot": (replace(request, generations=("a",)), sender, session),
+        "standalone since": (replace(request, generations=("a", "b", "forced-c")), sender, session),
+        "no generations": (replace(request, generations=()), sender, (primary, first)),
+        "may have migrated": (request, sender, (primary, replace(session[1], info=replace(info, disks={})))),
+    }
+    assert [name for name, case in cases.items() if proves_reboot(*case)] == ["reboot"]
+
+
 def test_reboot_of_the_peer_replaces_the_next_fence() -> None:
     secondary = fencing()
     assert feed(secondary, ev.PeerRebooted()) == []
@@ -208,6 +233,14 @@ def test_reboot_of_the_peer_that_a_message_contradicts_replaces_no_fence(message
     secondary = fencing()
     feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), ev.PeerRebooted(), message, timeout(), ev.ProbeDone(3, DEAD, 0))
     feed(secondary, ev.FenceDone(4, NOT_FENCED, 0))
+    assert feed(secondary, timeout(RETRY_NS)) == [ev.FencePeer(5)]
+
+
+def test_reboot_of_the_peer_that_a_neighbour_contradicts_replaces_no_fence() -> None:
+    secondary = fencing()
+    feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), ev.PeerRebooted(), ev.Tick(0, 2 * SECOND, neighbours_ns=0))
+    assert state(secondary) is SecondaryState.ENGINE_LOST
+    feed(secondary, ev.ProbeDone(3, DEAD, 0), ev.FenceDone(4, NOT_FENCED, 0))
     assert feed(secondary, timeout(RETRY_NS)) == [ev.FencePeer(5)]
 
 

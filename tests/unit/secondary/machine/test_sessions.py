@@ -13,7 +13,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.fitness import NO_EVIDENCE, OK, UNKNOWN, Evidence
+from checkpointd.util.fitness import FIT, NO_EVIDENCE, OK, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
 from tests.support.rigs.secondary_machine import (
     DEAD,
@@ -379,3 +379,23 @@ def test_first_epoch_that_arrives_after_a_permitted_boot_is_not_acked() -> None:
     feed(secondary, hello(), timeout())
     assert state(secondary) is SecondaryState.SYNCING
     assert not of_kind(ev.SendAck, feed(secondary, ev.BootPermitted(Sender(ArbiterKind.PAIR, "key", 1)), final(1)))
+
+
+NO_STATE_DIRECTORY = replace(FIT, state_directory=Evidence.of(Problem("state-directory-failed", "It is read-only.")))
+NEW_ENGINE = hello(2, first_epoch=100, needs_setup=True, lossless=True)
+
+
+def test_postponed_session_is_not_opened_for_the_fitness_of_the_previous_engine() -> None:
+    secondary = in_standby()
+    out = feed(secondary, ev.FitnessChanged(NO_STATE_DIRECTORY, FIT), NEW_ENGINE)
+    assert out == [ev.BeginSession(2, postponed=True)]
+    assert feed(secondary, NEW_ENGINE) == []
+    assert feed(secondary, ev.FitnessChanged(NO_STATE_DIRECTORY, FIT), NEW_ENGINE) == [ev.BeginSession(2)]
+
+
+@pytest.mark.parametrize("end", [ev.InvalidateReceived(2, "stopped"), ev.EndReceived(2, EndReason.POWEROFF)])
+def test_postponed_session_that_has_ended_opens_no_disks(end: ev.SecondaryEvent) -> None:
+    secondary = in_standby()
+    feed(secondary, ev.FitnessChanged(NO_STATE_DIRECTORY, NO_EVIDENCE), NEW_ENGINE, end)
+    assert feed(secondary, NEW_ENGINE) == [ev.SendHelloAck(2, 0, None)]
+    assert not secondary.accepts_epochs

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.handovers import StoredHandover
+from checkpointd.ha.handovers import StoredHandover, superseded_domain
 from checkpointd.ha.ownership import (
     Copy,
     FailoverPhase,
@@ -16,8 +16,10 @@ from checkpointd.ha.ownership import (
     VolumeContent,
     VolumeRecord,
 )
-from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover, takeover
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.fitness import NO_EVIDENCE, Evidence, Fitness
+from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import HandoverOutcome
 from tests.support.rigs.secondary_machine import (
     NOT_FENCED,
@@ -40,6 +42,7 @@ from tests.support.rigs.secondary_machine import (
 )
 
 HANDOVER = ev.HandoverReceived(term=1, epoch=1, in_session=True)
+STORAGE_FAILS = ev.FitnessChanged(Fitness(Evidence.of(Problem("storage-stalled", "It hangs."))), NO_EVIDENCE)
 
 
 def outcome(secondary: SecondaryMachine, epoch: int = 1) -> HandoverOutcome | None:
@@ -145,9 +148,41 @@ def test_failed_claim_is_declined_unless_it_has_replaced_the_record(replaced: bo
     (cancel,) = feed(secondary, fail_write, HANDOVER)
     assert isinstance(cancel, ev.CancelPromotion)
     retry = feed(secondary, ev.RecordStored(cancel, cancel.apply(record, "boot")), ev.Tick(RESTART, 0))
-    assert retry == [claim] * replaced
+    assert retry == [ev.AdoptRecord(1, record.claim_record())] * replaced
     expected = HandoverOutcome.PENDING if replaced else HandoverOutcome.DECLINED
     assert (outcome(secondary) or recorded_outcome(record)) is expected
+
+
+def test_handover_is_declined_if_the_commit_of_its_epoch_waits_for_failed_storage() -> None:
+    secondary, last = in_standby(pending=True), replace(HANDOVER, epoch=2)
+    feed(secondary, last, STORAGE_FAILS)
+    assert outcome(secondary, 2) is HandoverOutcome.PENDING
+    assert of_kind(ev.DropReplica, feed(secondary, last))
+    assert outcome(secondary, 2) is None
+
+
+def test_claim_that_is_stored_before_its_cancellation_is_relinquished_in_the_next_term() -> None:
+    secondary = in_standby()
+    (claim,) = of_kind(ev.StoreClaim, feed(secondary, HANDOVER))
+    assert isinstance(claim, ev.StoreClaim)
+    cancel = ev.CancelPromotion(1, 1, interrupts=True)
+    assert cancel in feed(secondary, STORAGE_FAILS, HANDOVER)
+    claimed = claim.apply(secondary.record, "boot")
+    assert feed(secondary, ev.RecordStored(claim, claimed)) == []
+    assert ev.StartGuest(1) in feed(secondary, ev.RecordStored(cancel, cancel.apply(claimed, "boot")), store)
+    assert outcome(secondary) is HandoverOutcome.PENDING
+    assert cancel in feed(secondary, HANDOVER)
+
+
+def test_slow_start_is_cancelled_only_at_its_limit_and_may_still_succeed() -> None:
+    secondary, limit = in_standby(), takeover.ATTEMPT_LIMIT_NS
+    feed(secondary, HANDOVER, win_claim)
+    ticks = [ev.Tick(now, 0) for now in (0, *range(limit, 2 * limit, takeover.TICK_COUNTED_NS))]  # after a stall
+    assert feed(secondary, *ticks[:-1], HANDOVER) == []
+    cancel = ev.CancelPromotion(1, 1, interrupts=True)
+    assert cancel in feed(secondary, ticks[-1], HANDOVER)
+    feed(secondary, ev.GuestStarted(7), ev.RecordStored(cancel, replace(secondary.record, failover=None)))
+    assert outcome(secondary) is HandoverOutcome.RUNNING
 
 
 def test_guest_that_may_have_run_is_started_again_and_never_declined() -> None:
@@ -220,10 +255,13 @@ def test_handover_is_superseded_only_by_a_copy_that_has_taken_over() -> None:
     standby = Ownership(UUID, 1).standing_by("alpha", Lineage(stored.generations), [])
     claimed = standby.claimed(1, 1, proof="it was handed over", handover=True)
     won = claimed.adopted(claimed.claim_record())
-    assert stored.is_superseded_by(won.generations)
+    owner = Ownership(UUID, 1, generations=stored.generations, domain=stored.domain)
+    assert superseded_domain(stored, owner, won.generations) == "domain"
+    assert superseded_domain(None, owner, won.generations) == ""
+    assert superseded_domain(stored, owner.standalone(3, inherit=True), won.generations) == ""
     relinquished = won.promotion_cancelled().adopted(won.relinquish_record())
     for record in (standby, claimed, relinquished, won.with_unrelated_history(), won.restored()):
-        assert not stored.is_superseded_by(record.generations), record
+        assert superseded_domain(stored, owner, record.generations) == "", record
 
 
 def test_handover_after_the_loss_of_the_copy_to_promote_ends_the_replica() -> None:
