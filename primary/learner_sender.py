@@ -1,6 +1,7 @@
 """Copies a guest's disks to its learner in rounds (docs/design/learner.md).
 
-The sender has its own thread and connections. It runs in the engine of a running guest, or in the agent.
+The sender has its own thread and connections. It runs in the engine of a running guest. For a stopped guest, it runs
+in the agent, or in a pair's `switchover`.
 """
 
 from __future__ import annotations
@@ -64,9 +65,15 @@ class LearnerSender:
         run_dir: Path,
         rate: Callable[[], int | None],
         clock: Clock,
+        *,
+        before_end: Callable[[], object] = lambda: None,
     ) -> None:
-        """Start the copy from `source` to the learner `host`. `rate` returns this host's current --sync-rate."""
-        self._source, self._host, self._keys = source, host, keys
+        """Start the copy from `source` to the learner `host`. `rate` returns this host's current --sync-rate.
+
+        `before_end` is called on the sender's thread once a stopped guest's disks are copied, before the learner may
+        record them as final. It can raise a CheckpointdError to prevent that.
+        """
+        self._source, self._host, self._keys, self._before_end = source, host, keys, before_end
         self._run_dir, self._rate, self._clock = run_dir, rate, clock
         self._progress = LearnerProgress(host.id, source.record.term, sum(source.info.disks.values()), clock())
         self._cancel = threading.Event()
@@ -134,6 +141,7 @@ class LearnerSender:
                 rounds = _Rounds(link, disks, queue, self._progress, self._clock, lambda: wake_agent(self._run_dir))
                 rounds.run(accepted.disks.session, accepted.first_epoch, running=source.is_running)
             source.verify()
+            self._before_end()
             link.request(messages.End(EndReason.POWEROFF, disks=True), messages.Invalidated)
 
 
@@ -190,7 +198,13 @@ def _open(link: LearnerLink, source: LearnerSource) -> messages.LearnerAck:
     record = source.record
     link.send(
         messages.LearnerHello(
-            link.session, record.term, source.info, link.seed, record.generations, record.lineage.disks
+            link.session,
+            record.term,
+            source.info,
+            link.seed,
+            record.generations,
+            record.lineage.disks,
+            arbiter=record.arbiter,
         )
     )
     while isinstance(reply := link.receive(object), messages.ContentRequest):

@@ -358,9 +358,9 @@ def _protect(
         )
     trust = KeyStore(options.state_dir / "keys")
     trust.withdrawn()  # reads the keys, so that a removal during the attachment counts
-    keys, endpoint = client_keys(options, standby.key if standby else "")
+    keys, endpoint = client_keys(options.state_dir, options.secondary, standby.key if standby else "")
     secondary = standby or PeerAddress(
-        endpoint.host, endpoint.control_port, endpoint.key.decode(), fallbacks=endpoint.fallbacks
+        endpoint.host, endpoint.control_port, endpoint.key.decode(), endpoint.bulk_port, endpoint.fallbacks
     )
     with ExitStack() as stack:
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
@@ -544,12 +544,11 @@ def _run_engine(
         raise
 
 
-def client_keys(options: PrimaryOptions, standby_key: str = "") -> tuple[Any, Endpoint]:
-    """Return this host's key pair, and the secondary's endpoint. `standby_key`: its public key, if a cluster's record
-    names it. Raises KeyFileError.
+def client_keys(state_dir: Path, address: SecondaryAddress, standby_key: str = "") -> tuple[Any, Endpoint]:
+    """Return this host's key pair, and the endpoint of the secondary at `address`. `standby_key`: its public key, if
+    the guest's record names it. Raises KeyFileError.
     """
-    address = options.secondary
-    keys = KeyStore(options.state_dir / "keys")
+    keys = KeyStore(state_dir / "keys")
     own, trusted = keys.own(), keys.trusted()
     if standby_key:
         public = standby_key.encode()

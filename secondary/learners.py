@@ -2,6 +2,8 @@
 
 A learner has no driver and no state machine, because it has no replica and decides nothing. Each session has a thread,
 which executes the owner's requests in order.
+
+In a pair, such a session is an offline switchover, at whose end this host becomes the owner of the stopped guest.
 """
 
 from __future__ import annotations
@@ -11,15 +13,19 @@ import queue
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final, TypeAlias
 
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.devices.block.journal_superblock import journal_of, read_superblock
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.learner import LearnerVolumes
+from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.admission import AdmissionError
 from checkpointd.secondary.guest.host import Host
@@ -27,7 +33,8 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.record_writer import store_conflict
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.util import failpoints
-from checkpointd.util.errors import BUG_HINT, CheckpointdError, SplitBrainError, StateError
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, SplitBrainError, StateError, VolumeError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import LEARNER_WINDOW, BytesLike, FrameError, Header, check_digest
@@ -40,10 +47,13 @@ CHECK_NS: Final = 1_000_000_000  # between two checks of the term and the volume
 QUEUED_MAX: Final = 2 * LEARNER_WINDOW  # frames and requests; a sender that observes the window has fewer
 CLOSE_TIMEOUT: Final = 5.0  # s that the daemon's exit waits for a session's batch; an interruption loses one round
 
-_OTHER_TERM: Final = Problem("term", "That host has not adopted the owner's term.", "Check its agent.")
+_NOT_ADMITTED: Final = Problem(
+    "term", "That host has not adopted the owner's term, or has another role in it.", "Check its status and its agent."
+)
 _IN_USE: Final = Problem("busy", "That host still has a domain, a replica or another session of the guest.")
 _TIMED_OUT: Final = Problem("busy", "The session has timed out.")
 _EXITING: Final = Problem("busy", "That host's secondary is exiting.")
+_BOOTS: Final = Problem("busy", "The start gate of the guest's owner has queried that host.")
 _ENDED: Final = Problem("busy", "The owner has ended the session.")
 
 _Request: TypeAlias = messages.Message | tuple[Header, BytesLike]
@@ -60,25 +70,29 @@ class Learners:
         """Start to receive a guest's disks as its learner, or answer `hello` with REFUSED, as always if `stopping`."""
         uuid = hello.info.uuid
         try:
-            problem = _EXITING if stopping else self._refusal(peer, hello)
+            record = self._host.records.load(uuid)
+            problem = _EXITING if stopping else self._refusal(record, peer, hello)
         except StateError as error:
             problem = Problem("state", str(error))
         if problem:
             refused = messages.Refused(hello.session, hello.term, problem.code, str(problem))
             self._host.server.send(peer, refused, session=hello.session, term=hello.term)
         else:
-            disks = self._guests.new_disks(uuid, self._host.buffer.account())
-            self._sessions[uuid] = _Session(self._host, peer, hello, disks)
+            takes_over = not arbiter_of(record).needs_agent
+            # A pair stores no description of a stopped guest, from which the hypervisor could find its volumes.
+            find = partial(_recorded_volumes, record) if takes_over else None
+            disks = self._guests.new_disks(uuid, self._host.buffer.account(), find)
+            check = OverwriteCheck(self._host.records, self._host.hypervisor, uuid, find)
+            self._sessions[uuid] = _Session(self._host, peer, hello, disks, check, takes_over=takes_over)
 
-    def _refusal(self, peer: Peer, hello: messages.LearnerHello) -> Problem | None:
+    def _refusal(self, record: Ownership, peer: Peer, hello: messages.LearnerHello) -> Problem | None:
         uuid = hello.info.uuid
-        record = self._host.records.load(uuid)
-        if not arbiter_of(record).admits_learner(record, peer.key.decode(), hello.term):
-            return _OTHER_TERM
+        if not _is_admitted(record, peer, hello):
+            return _NOT_ADMITTED
         if self.release(uuid, _ENDED) or uuid in self._guests.quarantined:
             return _IN_USE
         driver = self._guests.follow(record)
-        if driver and (driver.may_promote or driver.worker.disks.are_open):
+        if driver and (driver.machine.may_promote or driver.worker.disks.are_open):
             return _IN_USE
         return None if self._host.domains.runs_other_domain(uuid, "", promoted=False, quiet=True) is False else _IN_USE
 
@@ -99,6 +113,12 @@ class Learners:
         session.end(reason)
         return session.closed
 
+    def prevent_takeover(self, uuid: str) -> bool:
+        """End any offline switchover of a guest, because its owner may be about to boot it. Return False if that is too
+        late, because the takeover is being stored. Otherwise the ownership record shows whether it has happened.
+        """
+        return uuid not in self._sessions or self._sessions[uuid].prevent_takeover()
+
     def tick(self) -> None:
         for uuid, session in list(self._sessions.items()):
             if session.thread.is_alive():
@@ -107,7 +127,8 @@ class Learners:
             del self._sessions[uuid]
             if (driver := self._guests.drivers.get(uuid)) and driver.is_idle:  # its status shows the volumes
                 with self._guests.reporting(uuid), suppress(StateError):
-                    driver.scan_disks(self._host.records.load(uuid))
+                    self._guests.follow(record := self._host.records.load(uuid))
+                    driver.scan_disks(record)
 
     def close(self) -> None:
         """End all sessions, and wait for their threads."""
@@ -117,12 +138,39 @@ class Learners:
             session.thread.join(CLOSE_TIMEOUT)
 
 
+def _is_admitted(record: Ownership, peer: Peer, hello: messages.LearnerHello) -> bool:
+    sender = Sender(hello.arbiter, peer.key.decode(), hello.term)
+    return arbiter_of(record).admits_learner(record, sender, hello.generations)
+
+
+def _recorded_volumes(record: Ownership, info: DomainInfo) -> dict[str, Path]:
+    """Return the volume that `record` lists for each of the guest's disks. Raises VolumeError if one has none."""
+    if missing := info.disks.keys() - record.paths.keys():
+        raise VolumeError(
+            f"That host has never had a copy of the disk '{min(missing)}'. Start the guest, and protect it first."
+        )
+    return {disk: Path(record.paths[disk]) for disk in info.disks}
+
+
 class _Session:
     """Receives one guest's disks on its own thread. The public methods are for the server thread, and never block."""
 
-    def __init__(self, host: Host, peer: Peer, hello: messages.LearnerHello, disks: GuestDisks) -> None:
+    def __init__(
+        self,
+        host: Host,
+        peer: Peer,
+        hello: messages.LearnerHello,
+        disks: GuestDisks,
+        check: OverwriteCheck,
+        *,
+        takes_over: bool,
+    ) -> None:
+        """Start the session's thread. `takes_over`: the session is an offline switchover."""
         self.closed = Future[bool]()
-        self._host, self._peer, self._hello, self._disks = host, peer, hello, disks
+        self._host, self._peer, self._hello, self._disks, self._check = host, peer, hello, disks, check
+        self._takes_over = takes_over
+        self._takeover_lock = threading.Lock()  # held while the takeover is being stored
+        self._term = hello.term  # of the journal's epochs
         self._uuid, self._label = hello.info.uuid, f"{hello.info.name} ({hello.info.uuid})"
         self._key = DigestKey(hello.digest_seed)
         self._requests: queue.Queue[_Request | None] = queue.Queue()  # None only wakes the thread
@@ -165,6 +213,11 @@ class _Session:
     def end(self, reason: Problem) -> None:
         self._end_reason = self._end_reason or reason
         self._requests.put(None)
+
+    def prevent_takeover(self) -> bool:
+        if self._takes_over:
+            self.end(_BOOTS)
+        return not self._takeover_lock.locked()
 
     def _reply(self, message: messages.FromSecondary) -> None:
         """Send a message to the guest's owner, through the server thread. Thread-safe."""
@@ -225,8 +278,8 @@ class _Session:
 
     def _admitted(self, record: Ownership) -> Ownership:
         """Check that `record` still admits this learner session, and return it. Raises AdmissionError otherwise."""
-        if not arbiter_of(record).admits_learner(record, self._peer.key.decode(), self._hello.term):
-            raise AdmissionError(_OTHER_TERM)
+        if not _is_admitted(record, self._peer, self._hello):
+            raise AdmissionError(_NOT_ADMITTED)
         return record
 
     def _open(self) -> None:
@@ -235,8 +288,10 @@ class _Session:
         # The journal names an epoch by term and number, and may have one from an earlier session in this term.
         superblock = read_superblock(journal_of(records.host_dir, self._uuid))
         first_epoch = superblock.epoch.number + 1 if superblock else 1
-        hello = self._hello.as_hello(first_epoch)
-        check, reply = OverwriteCheck(records, self._host.hypervisor, self._uuid), messages.ContentReply({})
+        record = self._admitted(records.load(self._uuid))
+        self._term = max(self._term, record.term)  # the owner of a pair may have missed the term of a relinquish
+        hello = replace(self._hello.as_hello(first_epoch), term=self._term, colo=record.colo)
+        check, reply = self._check, messages.ContentReply({})
         while extents := check.begin(hello, self._peer.address, self._disks, reply.content):
             self._reply(messages.ContentRequest(extents))
             if not isinstance(request := self._next(), messages.ContentReply):
@@ -270,14 +325,32 @@ class _Session:
                 raise FrameError("kind", "is out of place in a learner's session")
 
     def _finish(self) -> None:
-        """Sync the final disks of a stopped guest, record that this host has them, and confirm that to the owner."""
+        """Sync the final disks of a stopped guest, record that this host has them, and confirm that to the owner. In a
+        pair, first take the guest over.
+        """
         records = self._host.records
-        if not self._admitted(records.load(self._uuid)).is_stopped:
+        if not (self._admitted(records.load(self._uuid)).is_stopped or self._takes_over):
             raise FrameError("END", "has arrived in a term in which the guest may run")
         if self._volumes:
-            self._volumes.finish(self._hello.term)
+            self._volumes.finish(self._term)
         failpoints.point("learner.consistent")
-        records.update(self._uuid, lambda record: self._admitted(record).without_replica(final=True))
+        record = records.update(self._uuid, lambda old: self._admitted(old).without_replica(final=True))
         failpoints.point("learner.final")
         log.info("%s: This host has the final disks of the stopped guest.", self._label)
+        if self._takes_over:
+            self._take_over(record)
         self._reply(messages.Invalidated(self._hello.session))
+
+    def _take_over(self, record: Ownership) -> None:
+        """Make the final replica of `record` bootable, and store that this host is the owner. Raises AdmissionError if
+        the session has ended.
+        """
+        records = self._host.records
+        with recover(records.host_dir, record):
+            failpoints.point("learner.recovered")
+            with self._takeover_lock:  # only now, so that a volume that hangs does not delay a boot on the owner
+                if self._end_reason:
+                    raise AdmissionError(self._end_reason)
+                records.update(self._uuid, lambda old: self._admitted(old).took_over_offline(self._hello.term))
+        failpoints.point("learner.taken-over")
+        log.info("%s: This host now owns the stopped guest. Start it here.", self._label)

@@ -11,7 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, assert_never
 
@@ -22,16 +22,15 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.daemon.sync_queue import SyncQueue
 from checkpointd.devices.block import io_stall
-from checkpointd.ha import containment, start_rules
+from checkpointd.ha import start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.handovers import HandoverFile, superseded_domain
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.standby.arbiter import Sender
-from checkpointd.ha.standby.factory import arbiter_of, may_become_up_to_date
+from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.pair import proves_reboot
-from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.hypervisor.capacity import total_memory
@@ -92,12 +91,20 @@ POWEROFF_WAIT_NS = 10_000_000_000  # ns for the primaries to invalidate their re
 
 
 @dataclass(frozen=True, slots=True)
-class VolumesProbed:
-    """A guest's volumes on this host have been probed, so the START_REQUEST of its other host can be answered."""
+class StartQuery:
+    """A START_REQUEST that awaits its reply."""
 
     peer: Peer
     header: Header
     request: messages.StartRequest
+    rebooted: bool  # the result of proves_reboot()
+
+
+@dataclass(frozen=True, slots=True)
+class VolumesProbed:
+    """A guest's volumes on this host have been probed, so the START_REQUEST of its other host can be answered."""
+
+    query: StartQuery
     volumes: Sequence[VolumeProbe]
 
 
@@ -277,9 +284,9 @@ class SecondaryService:
         match event:
             case Exception():
                 raise event
-            case VolumesProbed(peer, header, request, volumes):
-                with self._guests.isolating(request.uuid):
-                    self._answer_start(peer, header, request, volumes)
+            case VolumesProbed(query, volumes):
+                with self._guests.isolating(query.request.uuid):
+                    self._answer_start(query, volumes)
             case RequestDone(guest, peer, header, reply):
                 if isinstance(reply, messages.CheckReply):
                     self._preflight.wait()  # the thread is about to exit, and the next request may follow at once
@@ -295,13 +302,15 @@ class SecondaryService:
             store_conflict(self._records, done.guest, "", None)
         return done
 
-    def _probe_volumes(
-        self, peer: Peer, header: Header, request: messages.StartRequest, disks: GuestDisks | None
-    ) -> None:
-        with self._guests.reporting(request.uuid):
-            check = OverwriteCheck(self._records, self._hypervisor, request.uuid)
-            volumes = check.probe_for_boot(disks)
-            self._events.put(VolumesProbed(peer, header, request, volumes))
+    def _relinquish(self, record: Ownership, done: RequestDone) -> RequestDone | None:
+        with self._guests.reporting(done.guest):
+            return replace(done, reply=boot_request.relinquish(self._records, record))
+        return None
+
+    def _probe_volumes(self, query: StartQuery, disks: GuestDisks | None) -> None:
+        with self._guests.reporting(query.request.uuid):
+            check = OverwriteCheck(self._records, self._hypervisor, query.request.uuid)
+            self._events.put(VolumesProbed(query, check.probe_for_boot(disks)))
 
     def _check(
         self, peer: Peer, header: Header, check: messages.CheckRequest, facts: ReplicaFacts, *, guest_here: bool
@@ -374,25 +383,28 @@ class SecondaryService:
         If the answer depends on this host's volumes, another thread reads them, because they may hang.
         """
         uuid, driver = request.uuid, self._guests.drivers.get(request.uuid)
-        if driver and proves_reboot(request, peer, driver.session):
+        query = StartQuery(peer, header, request, proves_reboot(request, peer, driver.session if driver else None))
+        if driver and query.rebooted:
             driver.handle(ev.PeerRebooted())
         if request.content is None:
-            self._answer_start(peer, header, request, ())
+            self._answer_start(query, ())
             return
         disks = driver.replica_facts(request.domain).disks if driver else None
         self._start_checks = [each for each in self._start_checks if each[1].running]
         ages_ns = [self._clock() - since_ns for guest, _, since_ns in self._start_checks if guest == uuid]
         if (disks and disks.stall) or max(ages_ns, default=0) >= io_stall.LIMIT * 1e9:
-            self._answer_start(peer, header, request, None)
+            self._answer_start(query, None)
         elif len(ages_ns) < MAX_START_CHECKS:
             self._start_checks.append((uuid, call := JobThread("start-check"), self._clock()))
-            call.start(partial(self._probe_volumes, peer, header, request, disks))
+            call.start(partial(self._probe_volumes, query, disks))
 
-    def _answer_start(
-        self, peer: Peer, header: Header, request: messages.StartRequest, volumes: Sequence[VolumeProbe] | None
-    ) -> None:
+    def _answer_start(self, query: StartQuery, volumes: Sequence[VolumeProbe] | None) -> None:
         """Reply to a start gate. `volumes` None: they cannot be read, because their storage hangs."""
+        peer, header, request = query.peer, query.header, query.request
         respond = partial(self._server.send, peer, session=header.session, term=header.term)
+        if not self._learners.prevent_takeover(request.uuid):  # before the record is read
+            respond(messages.StartReply(boot_request.TAKING_OVER))
+            return
         running = self._runs_other_domain(request.uuid, request.domain, ignored=self._domain_handed_to(request))
         try:
             record = self._records.load(request.uuid)
@@ -402,33 +414,21 @@ class SecondaryService:
             return
         if volumes is None and not (volumes := boot_request.unread_volumes(record)):
             return  # the record describes no volume, so it is no evidence
-        driver = self._guests.follow(record)
-        if driver and not running:
-            rebooted = proves_reboot(request, peer, driver.session)
-            if early := boot_request.reply_in_takeover(
-                driver.machine, driver.handle, record, request, volumes, rebooted=rebooted
-            ):
-                respond(early)
-                return
-        never_ran = driver is not None and driver.machine.has_relinquished
-        refusal = start_rules.objection(
+        reply = boot_request.reply(
+            self._guests.follow(record),
             record,
-            boot_request.compare(record, volumes, request, never_ran=never_ran),
-            running=running is not False,
-            replica=driver.may_promote if driver else self._guests.has_quarantined_replica(request.uuid),
-            arbiter=request.arbiter,
-            term=request.adopted_term,
+            request,
+            volumes,
+            key=peer.key.decode(),
+            rebooted=query.rebooted,
+            running=running,
+            quarantine=self._guests.quarantined.get(request.uuid),
         )
-        refusal = refusal or boot_request.sync_relinquish(self._records, record, request)
-        if driver and refusal is None:
-            driver.handle(ev.BootPermitted(Sender(request.arbiter, peer.key.decode(), request.adopted_term)))
-        if refusal is None and (driver.machine.up_to_date.may_be_set if driver else self._may_be_up_to_date(record)):
-            refusal = start_rules.UP_TO_DATE
-        extents = containment.extents_of(volumes) if refusal and refusal.code == RefusalCode.NOT_COMPARED else {}
-        reply = messages.StartReply(refusal, extents)
-        if request.discarded and record.conflict:
-            jobs = JobQueue(self._records.thread(request.uuid), self._events)
-            jobs.submit(self._clear_conflict, RequestDone(request.uuid, peer, header, reply))
+        done = RequestDone(request.uuid, peer, header, reply)
+        if reply.objection is None and boot_request.needs_relinquish(record, request):
+            JobQueue(self._records.thread(request.uuid), self._events).submit(self._relinquish, record, done)
+        elif request.discarded and record.conflict:
+            JobQueue(self._records.thread(request.uuid), self._events).submit(self._clear_conflict, done)
         else:
             respond(reply)
 
@@ -439,13 +439,6 @@ class SecondaryService:
             return superseded_domain(handover, self._records.load(request.uuid), request.generations)
         except StateError:
             return ""
-
-    def _may_be_up_to_date(self, record: Ownership) -> bool:
-        """Return whether a guest without a driver has the up-to-date flag, or may still get it because it is
-        quarantined and its failed driver may be storing that flag.
-        """
-        is_quarantined = record.uuid in self._guests.quarantined
-        return record.up_to_date or (is_quarantined and may_become_up_to_date(record))
 
     def _on_handover(self, peer: Peer, header: Header, handover: messages.Handover) -> None:
         """Answer a primary's HANDOVER: through the guest's driver, or else from the guest's ownership record. If

@@ -302,7 +302,7 @@ def _query_peer(guest: StoredGuest, disks: Mapping[str, Path], domain: str) -> P
     if peer is None or not peer.port:
         return Problem(RefusalCode.PEER_UNREACHABLE, "no secondary is known to query")
     objection = start_gate.query_peer(guest.records, guest.record, disks, domain=domain)
-    if objection and objection.code in (RefusalCode.RUNNING, RefusalCode.REPLICA):
+    if objection and objection.code in (RefusalCode.RUNNING, RefusalCode.REPLICA, RefusalCode.MOVED):
         raise OwnershipError(f"Nothing was changed, because of the copy on {peer.host}. {objection}")
     return objection
 

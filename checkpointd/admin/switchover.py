@@ -2,7 +2,7 @@
 
 The guest's primary hands the guest over, and its standby claims it as in a failover. Only the route of the request
 differs: in a pair and on an unfit owner this command sends it, and otherwise the owner's agent does. The switchover
-continues if the command is interrupted.
+continues if the command is interrupted. offline_switchover.py moves the stopped guest of a pair.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
 
-from checkpointd.admin import daemons
+from checkpointd.admin import daemons, offline_switchover
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient
 from checkpointd.admin.cluster.guest_commands import Operations
 from checkpointd.admin.cluster.maintenance import Maintenance
@@ -79,15 +79,19 @@ class _Move(Protocol):
 
 
 def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, output: Output, timeout: int | None) -> None:
-    """Move a protected guest to the host `to`, by default its standby, and wait for the result. `timeout`: in ns; None:
-    PAIR_TIMEOUT, or no limit in a cluster. Raises ProtectionLostError at the timeout, and another CheckpointdError if
-    the guest has not moved or the result is not known.
+    """Move a protected or stopped guest to the host `to`, by default its standby, and wait for the result.
+
+    `timeout`: in ns; None: PAIR_TIMEOUT for a pair's running guest, and otherwise no limit. Raises ProtectionLostError
+    at the timeout, and another CheckpointdError if the guest has not moved or the result is not known.
     """
     if (membership := _cluster_of(run_dir, state_dir, guest)) is None:
         if to is not None and _is_owned_by(run_dir, state_dir, guest, to):
             output.line(f"{guest} is already on {to}. Nothing was changed.")
-            return
-        _follow(_DirectMove(run_dir, guest, to, output), output, Deadline(PAIR_TIMEOUT if timeout is None else timeout))
+        elif stopped := offline_switchover.find(run_dir, state_dir, guest):
+            offline_switchover.move(stopped, run_dir, to, output, Deadline(timeout))
+        else:
+            deadline = Deadline(PAIR_TIMEOUT if timeout is None else timeout)
+            _follow(_DirectMove(run_dir, guest, to, output), output, deadline)
     elif to is None and (primary := _unfit_primary(run_dir, guest)):
         _follow(_UnfitOwnerMove(primary, guest, output), output, Deadline(timeout))
     else:

@@ -19,17 +19,20 @@ In a cluster, run it on any host. If --to is not the standby, it first receives 
 protected. The command returns when the guest is protected again, or cannot be. Repeat it to wait for a move that is in
 progress. To cancel that move, give the guest's present host as --to.
 
-A stopped guest of a cluster moves too, and stays stopped.
-
 In a pair, run it on the guest's host. The primary then exits, and the command prints how to protect the guest in the
-reverse direction."""
+reverse direction.
+
+A stopped guest moves too, and stays stopped. In a pair, the command itself then sends the regions that differ, so it
+also works on a host that cannot start the guest. There --to is an address, as for `primary --secondary`."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("guest", metavar="GUEST", help="the guest's name or UUID")
     parser.add_argument("--to", metavar="HOST", help="the host to move it to (default: its standby)")
     arguments.add_run_dir(parser)
-    cluster_commands.add_arguments(parser, f"{format_duration(switchover.PAIR_TIMEOUT)}; in a cluster, no limit")
+    cluster_commands.add_arguments(
+        parser, f"{format_duration(switchover.PAIR_TIMEOUT)}; in a cluster or for a stopped guest, no limit"
+    )
     declare(parser, Kind.CHANGE, dry_run=True)
 
 

@@ -21,6 +21,8 @@ A failover is the same with either arbiter (term.py): the standby stores claimed
 If the guest cannot start, promotion_cancelled() and a further term relinquish it to the former owner.
 
 No generation begins while a cluster's guest is stopped. So two copies with the same complete_generation are equal.
+A pair moves a stopped guest by an offline switchover: the owner stores offered_to(), and its peer then stores
+took_over_offline().
 """
 
 # ruff: noqa: SLF001 - a transition continues on the instance that its last step has returned
@@ -85,7 +87,7 @@ class PeerAddress:
     host: str
     port: int = 0  # control port of its secondary; 0: it has only connected as a primary, and cannot be queried
     key: str = ""  # public key of its secondary, as `checkpointd keys show` prints it
-    bulk_port: int = 0  # of its secondary; only in a cluster, where the primary has no --secondary
+    bulk_port: int = 0  # of its secondary
     fallbacks: tuple[str, ...] = ()  # further IP addresses, in order of preference
 
     @property
@@ -347,6 +349,14 @@ class Ownership:
         return failover is not None and failover.is_of(self) and failover.phase is not FailoverPhase.FINISHED
 
     @property
+    def awaits_first_boot(self) -> bool:
+        """Whether an offline switchover has made this host a pair's owner, and the guest has not booted here since.
+
+        The former owner's copy is then current too, so the guest can still be relinquished to that host.
+        """
+        return self.arbiter is ArbiterKind.PAIR and self.is_owner and self.generations[-1:] == (self.generation,)
+
+    @property
     def awaits_etcd(self) -> bool:
         """Whether etcd may still apply a claim or a relinquish of this host. Until then its copy must stay as it is."""
         return self.arbiter is ArbiterKind.CLUSTER and (self.has_claim or self.never_ran)
@@ -414,6 +424,13 @@ class Ownership:
         return replace(
             record._with_removed(removed), replicated=True, has_replica=False, peer=peer, accepted_volumes=accepted
         )
+
+    def offered_to(self, peer: PeerAddress) -> Ownership:
+        """Return a new record for the owner of a pair's stopped guest, which `peer` may take over from now on.
+
+        A boot here then needs that host's consent. The new term voids a consent that the start gate has already got.
+        """
+        return replace(self.in_term(self.term + 1), replicated=True, peer=peer)
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
         """Return a new record that makes this host the owner in `term`, without a standby and without the consent of
@@ -492,6 +509,19 @@ class Ownership:
         last = self.generations[-1] if self.generations else ""
         volumes = self._relabel(REPLICAS, VolumeContent.FINAL, last) if final else self.volumes
         return replace(self, has_replica=False, volumes=volumes)
+
+    def took_over_offline(self, term: int) -> Ownership:
+        """Return a new record that makes this host the owner of a pair's stopped guest, whose final disks it has.
+
+        `term`: the former owner's, before its offered_to(). The volumes must have change logs by now. No generation
+        begins before the boot. Raises OwnershipError unless the volumes have all writes of the last generation.
+        """
+        if not (self.is_standby and (last := self.complete_generation)) or self.has_claim:
+            raise self._not_in_role("standby", term)
+        won = TermRecord(max(term + 1, self.term) + 1, self.host, None, Cause.SWITCHOVER, self.owner, last)
+        volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
+        record = replace(self, copy=Copy.CURRENT, domain="", volumes=volumes, promoted=False, failover=None)
+        return record._with_term_record(won)
 
     # ------------------------------------------------------------ requesting a term
 

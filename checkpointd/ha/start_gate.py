@@ -128,6 +128,8 @@ def admit(
         new = _started(current, name, start, trusted=True)
         if incoming or current.domain == domain:
             return new
+        if current.replicated and current.term != record.term:  # see Ownership.offered_to()
+            raise OwnershipError(f"{name} is not started, because it may just have been switched over. Retry.")
         # The peer has no replica. After a boot, an interrupted failover must not be resumed on these volumes.
         return replace(
             new,

@@ -32,6 +32,7 @@ class RefusalCode:
     NOT_COMPARED: Final = "not-compared"  # the peer needs checksums of the volumes here
     REPLICA: Final = "replica"  # a replica of the guest's memory exists, and may be started
     RUNNING: Final = "running"  # the guest runs on the peer
+    MOVED: Final = "moved"  # the stopped guest was switched over to the peer, and has not booted there
     STALE: Final = "stale"  # the peer's disks descend from these, or it owns the guest in a later term
     SPLIT_BRAIN: Final = "split-brain"  # neither copy descends from the other
     NOT_ASSIGNED: Final = "not-assigned"  # the administrator of this host has not given the volume to the guest
@@ -134,6 +135,20 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
     return Problem(peer.code, f"{guest} is not started, because of its copy on {where}. {peer.message}", peer.hint)
 
 
+def may_offer(record: Ownership, start: StartAttempt) -> Problem | None:
+    """Return why a pair's stopped guest may not be switched over from this host; None: it may.
+
+    The copy here must be one that could boot, and that the former owner cannot still get back by a relinquish.
+    """
+    if record.never_ran or record.awaits_first_boot:
+        return Problem(
+            RefusalCode.NOT_OWNER,
+            "It has not run on this host, so its former owner can still start it.",
+            "Run `xl create` there.",
+        )
+    return may_start(record, start, None)
+
+
 def _not_current(record: Ownership) -> Problem:
     """Return the refusal to start a guest whose copy on this host is stale, of unknown origin, or a replica."""
     guest = shlex.quote(record.display_name)
@@ -157,9 +172,11 @@ def _not_current(record: Ownership) -> Problem:
             f"This host is the secondary of {guest}, so the guest is not started.",
             f"If its primary is lost, run {failover}.",
         )
-    hint = f"Start it on its owner, or run {standalone} to start it from the disks here."
+    hint = f"Start it on its owner. If that host cannot start it, run `checkpointd switchover {guest}` there. If "
     if record.replicas:
-        hint = f"Start it on its owner. If that host cannot start it, run {failover} here. {_REPLICA_MAY_BE_STALE}"
+        hint += f"its disks are lost, run {failover} here. {_REPLICA_MAY_BE_STALE}"
+    else:
+        hint += f"its disks are lost, run {standalone} to start it from the disks here."
     return Problem(
         RefusalCode.NOT_OWNER,
         f"{record.peer.host if record.peer else 'Another host'} owns {guest}, so the disks here may be stale. The "

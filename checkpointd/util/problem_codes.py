@@ -135,7 +135,8 @@ ProblemCode: TypeAlias = (
     ], "Secondary does not exit"]
     | Annotated[Literal[
         "running", "replica", "peer-unreachable", "not-owner", "stale", "superseded", "restored", "volume-changed",
-        "volume-unverified", "peer-unknown", "peer-unverified", "not-compared", "migration", "ownership-error",
+        "volume-unverified", "peer-unknown", "peer-unverified", "not-compared", "moved", "migration",
+        "ownership-error",
     ], "Start is refused"]
     | Annotated[Literal["split-brain"], "Split brain"]
     | Annotated[Literal["not-assigned", "volume-error"], "Volume is refused"]

@@ -374,6 +374,7 @@ class LearnerHello:
     digest_seed: Annotated[bytes, Length(SEED_BYTES, SEED_BYTES)] = field(repr=False)
     generations: _Generations
     disks: DiskLineage
+    arbiter: ArbiterKind = ArbiterKind.CLUSTER  # PAIR: the session is an offline switchover
 
     def as_hello(self, first_epoch: int) -> Hello:
         """Return an equivalent Hello, so that a learner can run a standby's containment check, which decides whether
@@ -389,7 +390,7 @@ class LearnerHello:
             first_epoch=first_epoch,
             resume=False,
             generations=self.generations,
-            arbiter=ArbiterKind.CLUSTER,
+            arbiter=self.arbiter,
             disks=self.disks,
         )
 

@@ -95,7 +95,7 @@ class RunningSource:
 
 
 class StoppedSource:
-    """Provides a stopped guest's disks for the copy to a learner. The guest cannot boot until the term changes."""
+    """Provides a stopped guest's disks for the copy to a learner. verify() fails once the guest has booted."""
 
     is_running = False
 

@@ -122,7 +122,7 @@ def _take_sample(options: PrimaryOptions, domain: DomainFacts, standby: Host | N
     if standby:
         address = SecondaryAddress(standby.address, standby.control_port, standby.bulk_port, standby.fallbacks)
         options = replace(options, secondary=address)
-    keys, endpoint = main.client_keys(options, standby.key if standby else "")
+    keys, endpoint = main.client_keys(options.state_dir, options.secondary, standby.key if standby else "")
     link = sample_link(endpoint, keys)
     allow = UnsafeOptions(disk=True, output=True, untested=options.unsafe_untested_xen, grants=True)  # no replica
     hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)

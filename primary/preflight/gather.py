@@ -152,7 +152,7 @@ def _lineage(hypervisor: Hypervisor, state_dir: Path, info: DomainInfo) -> Linea
 
 def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, lineage: Lineage, key: str = "") -> Facts:
     try:
-        keys, endpoint = main.client_keys(options, key)
+        keys, endpoint = main.client_keys(options.state_dir, options.secondary, key)
     except CheckpointdError as error:
         return replace(facts, keys_error=error)
     # The guest controls `nr_pfns`, and the protocol has no encoding for an invalid value.

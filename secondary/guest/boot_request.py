@@ -1,36 +1,90 @@
-"""The parts of the reply to a start gate that concern unreadable volumes and a takeover. Runs on the server thread.
+"""Answers START_REQUEST, with which the start gate of a guest's other host asks whether it may boot the guest.
 
-If a pair's former owner asks to boot the guest, this host relinquishes it if it cannot start it (machine/takeover.py).
+If a pair's former owner asks, this host relinquishes a guest that it cannot start (machine/takeover.py), or that it has
+not booted since an offline switchover.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.daemon.states import SecondaryState
 from checkpointd.devices.block.tracking.write_evidence import INTACT, Integrity
-from checkpointd.ha import containment
+from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
 from checkpointd.ha.ownership import WITH_LINEAGE, Lineage, Ownership
-from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.ha.standby.arbiter import Sender
+from checkpointd.ha.standby.factory import arbiter_of, may_become_up_to_date
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.term import Cause
 from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import StartReply, StartRequest
 
 if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
+    from checkpointd.secondary.guest.quarantine import Quarantine
 
 TAKING_OVER: Final = Problem(
     RefusalCode.REPLICA,
     "The peer is taking the guest over, and returns it if it cannot start it.",
     "Retry in 20 s, unless `checkpointd status` on the peer shows the guest as running.",
 )
+_MOVED: Final = Problem(
+    RefusalCode.MOVED, "The stopped guest was switched over to the peer.", "Start it on either host with `xl create`."
+)
+
+
+class Driver(Protocol):
+    """The part of a guest's driver that a START_REQUEST needs."""
+
+    @property
+    def machine(self) -> SecondaryMachine: ...
+
+    def handle(self, event: ev.SecondaryEvent) -> None: ...
+
+
+def reply(
+    driver: Driver | None,
+    record: Ownership,
+    request: StartRequest,
+    volumes: Sequence[VolumeProbe],
+    *,
+    key: str,
+    rebooted: bool,
+    running: bool | None,
+    quarantine: Quarantine | None = None,
+) -> StartReply:
+    """Return the reply to the start gate of the host with the public `key`, and report the request to the guest's
+    driver, if it has one. If the reply is a consent and needs_relinquish(), call relinquish() before it is sent.
+
+    `volumes`: this host's. `rebooted`: the result of proves_reboot(). `running`: whether the guest has another domain
+    here; None: unknown.
+    """
+    if driver and not running and (early := _reply_in_takeover(driver, record, request, volumes, rebooted=rebooted)):
+        return early
+    refusal = start_rules.objection(
+        record,
+        _compare(record, volumes, request, never_ran=driver is not None and driver.machine.has_relinquished),
+        running=running is not False,
+        replica=driver.machine.may_promote if driver else quarantine is not None and quarantine.may_have_replica,
+        arbiter=request.arbiter,
+        term=request.adopted_term,
+    )
+    if refusal:
+        return StartReply(refusal, containment.extents_of(volumes) if refusal.code == RefusalCode.NOT_COMPARED else {})
+    if record.awaits_first_boot and not request.machine:  # only a boot returns the guest
+        return StartReply(_MOVED)
+    if driver:
+        driver.handle(ev.BootPermitted(Sender(request.arbiter, key, request.adopted_term)))
+        is_up_to_date = driver.machine.up_to_date.may_be_set
+    else:  # the failed driver of a quarantined guest may still be storing the flag
+        is_up_to_date = record.up_to_date or (quarantine is not None and may_become_up_to_date(record))
+    return StartReply(start_rules.UP_TO_DATE if is_up_to_date else None)
 
 
 def unread_volumes(record: Ownership) -> list[VolumeProbe]:
@@ -39,7 +93,9 @@ def unread_volumes(record: Ownership) -> list[VolumeProbe]:
     return [VolumeProbe(each.disk, each.path, each.identity, unreadable=True) for each in listed]
 
 
-def compare(record: Ownership, volumes: Sequence[VolumeProbe], request: StartRequest, *, never_ran: bool) -> Comparison:
+def _compare(
+    record: Ownership, volumes: Sequence[VolumeProbe], request: StartRequest, *, never_ran: bool
+) -> Comparison:
     """Return whether the sender's disks contain this host's, for a boot. The result must not permit an overwrite.
 
     For an unreadable volume, `record` alone decides. A readable one that is changed or unverified is an objection,
@@ -57,16 +113,10 @@ def compare(record: Ownership, volumes: Sequence[VolumeProbe], request: StartReq
     return containment.compare(record, compared, source, request.content or {})
 
 
-def reply_in_takeover(
-    machine: SecondaryMachine,
-    handle: Callable[[ev.SecondaryEvent], None],
-    record: Ownership,
-    request: StartRequest,
-    volumes: Sequence[VolumeProbe],
-    *,
-    rebooted: bool,
+def _reply_in_takeover(
+    driver: Driver, record: Ownership, request: StartRequest, volumes: Sequence[VolumeProbe], *, rebooted: bool
 ) -> StartReply | None:
-    """Pass a request to boot the guest to `handle`, if `machine` could relinquish the guest to the sender. Return the
+    """Pass a request to boot the guest to `driver`, if that could relinquish the guest to the sender. Return the
     objection for the meantime, or None if the usual rules decide.
 
     The sender must be starting a domain, and its disks must contain those of this host as they were before the claim.
@@ -76,6 +126,7 @@ def reply_in_takeover(
         return None
     if record.is_promotion_cancelled:
         return StartReply(TAKING_OVER)
+    machine = driver.machine
     is_stopped = machine.has_claimed or (rebooted and machine.state is SecondaryState.PEER_LOST)
     if not (request.machine and is_stopped):
         return None
@@ -83,23 +134,39 @@ def reply_in_takeover(
         record = replace(record, generations=record.failover.generations)
     if containment.ancestry(record.generations, request.generations):
         return None
-    reason = compare(record, volumes, request, never_ran=True).reason
+    reason = _compare(record, volumes, request, never_ran=True).reason
     if reason is Reason.NOT_COMPARED:
         return StartReply(TAKING_OVER, containment.extents_of(volumes))
     if reason not in (None, Reason.OTHER_DISK):
         return None
-    handle(ev.BootRequested())
+    driver.handle(ev.BootRequested())
     return StartReply(TAKING_OVER) if machine.has_claimed else None
 
 
-def sync_relinquish(records: OwnershipStore, record: Ownership, request: StartRequest) -> Problem | None:
-    """Sync the records if a relinquish is what lets the sender boot the guest. Return the objection if that fails,
-    because a power failure could then make this host the owner again.
+def needs_relinquish(record: Ownership, request: StartRequest) -> bool:
+    """Return whether the sender may boot the guest only once a relinquish is on stable storage here. Until then this
+    host is the owner, or a power failure could make it the owner again.
     """
     is_returned = record.cause is Cause.RELINQUISH and record.term > request.adopted_term
-    if is_returned and not arbiter_of(record).needs_agent and record.generations[-1:] == request.generations[-1:]:
-        try:
-            records.sync()
-        except StateError as error:
-            return Problem(RefusalCode.REPLICA, f"The peer cannot store that it has returned the guest. {error}")
-    return None
+    is_same_copy = record.generations[-1:] == request.generations[-1:]
+    return record.awaits_first_boot or (is_returned and is_same_copy and not arbiter_of(record).needs_agent)
+
+
+def relinquish(records: OwnershipStore, record: Ownership) -> StartReply:
+    """Store the relinquish of the guest of `record`, or sync an earlier one, and return the reply to the start gate.
+    Blocks on the state directory.
+    """
+
+    def returned(current: Ownership) -> Ownership:
+        if current != record:
+            raise OwnershipError("Its ownership record has just changed.")
+        return current.adopted(current.relinquish_record())
+
+    try:
+        if record.awaits_first_boot:
+            records.update(record.uuid, returned)
+        records.sync()
+    except (OwnershipError, StateError) as error:
+        text = f"The peer cannot store that it has returned the guest. {error}"
+        return StartReply(Problem(RefusalCode.REPLICA, text, "Retry."))
+    return StartReply(None)

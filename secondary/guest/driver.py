@@ -178,11 +178,6 @@ class GuestDriver:
         return self._receiver.waits_for_sync
 
     @property
-    def may_promote(self) -> bool:
-        """Whether this host may still start the guest from its memory replica."""
-        return self.machine.has_replica or self.state is SecondaryState.PROMOTING
-
-    @property
     def is_obsolete(self) -> bool:
         """Whether the replica is invalidated and the primary has timed out, so that this driver may be closed."""
         age_ns = self._liveness.message_age_ns

@@ -222,6 +222,11 @@ class MachineState:
         return self.arbiter.mutes(self.record)
 
     @property
+    def may_promote(self) -> bool:
+        """Whether this host may still start the guest from its memory replica."""
+        return self.has_replica or self.state is SecondaryState.PROMOTING
+
+    @property
     def has_claimed(self) -> bool:
         """Whether a claim has begun, and the guest does not run here yet."""
         return self.state in CLAIMS or self.state in STARTING

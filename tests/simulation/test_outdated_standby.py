@@ -95,20 +95,42 @@ def test_guest_serves_after_the_loss_of_its_replica_although_nothing_can_be_stor
     assert world.serving(1) == [world.host("a")]
 
 
-@pytest.mark.parametrize(
-    ("before", "fault"),
-    [*((WRITE_IN_FLIGHT, fault) for fault in CANNOT_BOOT), (IDLE, "storage a fails"), (IDLE, "storage a hangs")],
-)
+@pytest.mark.parametrize("before", [WRITE_IN_FLIGHT, IDLE])
+@pytest.mark.parametrize("fault", ["storage a fails", "storage a hangs"])
 def test_standby_that_may_be_outdated_is_excused_only_in_a_pair(before: str, fault: str) -> None:
     commands = f"{before}; {SITE_FAILURE}; {fault}; {RETURN}"
     assert outcome(Pair(), commands) == Excuse.POSSIBLY_OUTDATED.name
     assert outcome(Cluster(), commands) == "serves"
 
 
-def test_standby_whose_disks_equal_the_owners_readable_ones_boots_the_guest_only_in_a_cluster() -> None:
-    commands = f"{IDLE}; {SITE_FAILURE}; toolstack a fails; {RETURN}"
-    assert outcome(Pair(), commands) == Excuse.NOT_COMPARED.name
-    assert outcome(Cluster(), commands) == "serves"
+@pytest.mark.parametrize("mode", [Pair, Cluster])
+@pytest.mark.parametrize("before", [IDLE, WRITE_IN_FLIGHT, f"{WRITE_IN_FLIGHT}; kill b secondary; wait 2"])
+@pytest.mark.parametrize("fault", ["toolstack a fails", "uplink a down"])
+def test_owner_that_cannot_run_the_guest_sends_its_disks(mode: type[World], before: str, fault: str) -> None:
+    world = mode()
+    assert outcome(world, f"{before}; {SITE_FAILURE}; {fault}; {RETURN}") == "serves"
+    assert world.serving(1) == [world.host("b")]
+    world.apply("recover")
+
+
+@pytest.mark.parametrize("fault", ["toolstack b fails", "storage b fails", "storage b hangs", "uplink b down"])
+def test_guest_returns_from_a_host_that_cannot_boot_it_after_an_offline_switchover(fault: str) -> None:
+    world = Pair()
+    moved = f"{WRITE_IN_FLIGHT}; {SITE_FAILURE}; {RETURN}; wait 2; switchover-offline a"
+    apply_all(world, moved)
+    assert world.host("b").record.is_owner
+    assert outcome(world, fault) == "serves"
+    assert world.serving(1) == [world.host("a")]
+    world.apply("recover")
+
+
+@pytest.mark.parametrize("first", "ab")
+@pytest.mark.parametrize("fault", ["", "cut a - all", "state-dir b unsynced", f"{SITE_FAILURE}; {RETURN}; wait 2"])
+def test_only_one_host_boots_after_an_offline_switchover(first: str, fault: str) -> None:
+    world = Pair()
+    apply_all(world, f"{SITE_FAILURE}; {RETURN}; wait 2; switchover-offline a; {fault}")
+    apply_all(world, f"xl-create {first}; xl-create a; power-off b; power-on b; wait 2; xl-create b; xl-create a")
+    world.apply("recover")
 
 
 @pytest.mark.parametrize("fault", ["fails", "hangs"])

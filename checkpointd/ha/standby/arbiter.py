@@ -317,8 +317,8 @@ class StandbyArbiter(Protocol):
         """Return whether to answer a HELLO from `sender`. `guest_here`: this host has another domain of the guest."""
 
     @staticmethod
-    def admits_learner(record: Ownership, key: str, term: int) -> bool:
-        """Return whether this host may receive the guest's disks as a learner, from the host with `key` in `term`."""
+    def admits_learner(record: Ownership, sender: Sender, generations: tuple[str, ...]) -> bool:
+        """Return whether this host may receive the guest's disks as a learner. `generations`: of the sender's copy."""
 
     @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply | None:

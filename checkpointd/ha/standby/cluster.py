@@ -128,11 +128,12 @@ class ClusterStandbyArbiter:
         return (host_id(sender.key), sender.term) == (record.owner, record.term)
 
     @staticmethod
-    def admits_learner(record: Ownership, key: str, term: int) -> bool:
-        """Return whether this host may receive the guest's disks as a learner from the host with `key`: only if that is
-        the owner, `term` is the record's term, and this host is neither owner nor standby.
+    def admits_learner(record: Ownership, sender: Sender, generations: tuple[str, ...]) -> bool:
+        """Return whether this host may receive the guest's disks as a learner: only if `sender` is the owner in the
+        record's term, and this host is neither owner nor standby.
         """
-        return (host_id(key), term) == (record.owner, record.term) and not (record.is_owner or record.is_standby)
+        is_owner = (sender.arbiter, host_id(sender.key), sender.term) == (record.arbiter, record.owner, record.term)
+        return is_owner and not (record.is_owner or record.is_standby)
 
     @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> None:

@@ -131,6 +131,8 @@ class PairStandbyArbiter:
                     self._unproven_fence_epoch = standby.epoch
             case a.ProbeDone() | a.FenceDone() | a.ContactDuringHold() | a.ReplicaSuspect():
                 pass  # their conditions above do not hold
+            case a.RecordLoaded(record) if record.awaits_first_boot and record.term > standby.record.term:
+                return [a.Obey(record)]
             case a.RecordLoaded() | a.ClaimRequested():
                 pass  # a pair has no agent that changes the record or orders a claim
             case _:
@@ -357,9 +359,14 @@ class PairStandbyArbiter:
         return sender.arbiter is ArbiterKind.PAIR and not record.is_promotion_cancelled
 
     @staticmethod
-    def admits_learner(record: Ownership, key: str, term: int) -> bool:
-        """Return False, because a pair has no learners."""
-        return False
+    def admits_learner(record: Ownership, sender: Sender, generations: tuple[str, ...]) -> bool:
+        """Return whether this host may receive the disks of a stopped guest in an offline switchover.
+
+        That is refused during a takeover, and if the copy here is the sender's own or can already boot in its place.
+        The term is not checked, because the containment check decides which copy is newer.
+        """
+        is_same_copy = record.copy is Copy.CURRENT and record.generations == generations
+        return sender.arbiter is ArbiterKind.PAIR and not (record.has_claim or record.never_ran or is_same_copy)
 
     @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply:

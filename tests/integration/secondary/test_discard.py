@@ -116,6 +116,7 @@ def test_check_of_a_learner_that_overlaps_the_discard_stores_no_split_brain(
     assert session is not None
     peer, old = session
     monkeypatch.setattr(arbiter_of(stored(lab).record), "admits_learner", staticmethod(lambda *_: True))
+    monkeypatch.setattr(arbiter_of(stored(lab).record), "needs_agent", True)
     hello = m.LearnerHello(8, old.term, GUEST, old.digest_seed, old.generations, old.disks)
     connect = partial(service._learners.on_hello, peer, hello, stopping=False)
     with delayed_refusal(partial(service._server.post, connect)):

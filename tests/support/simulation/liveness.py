@@ -34,8 +34,7 @@ class Excuse(Enum):
     SPLIT_BRAIN = "A rolled-back standby has booted, and may have confirmed writes. Only `discard` chooses a copy."
     NO_ARBITER = "Without a quorum or a fence, the other host may be running the guest."
     ONE_OF_A_PAIR = "A host of a pair that has lost its memory cannot tell what the other has done since."
-    POSSIBLY_OUTDATED = "The owner of a pair has lost the guest, and may have released output without the standby."
-    NOT_COMPARED = "A pair does not compare the volumes of a stopped guest, which would rule that out."
+    POSSIBLY_OUTDATED = "The owner of a pair may have released output without the standby, and cannot send its disks."
     DAMAGED = "The guest has received I/O errors, so a standby that is down may have the only sound copy."
     PENDING_TAKEOVER = "The other host of a pair has begun to take the guest over, and may have run it or still do so."
 
@@ -198,12 +197,8 @@ class LivenessOracle:
         world, served = self._world, 0
         for second in range(BOUND + STABLE):
             for host in world.hosts:
-                # In a pair, no daemon boots a guest. `xl create` is no override.
-                if isinstance(host, PairHost) and host.record.volumes and not host.start_fails:
-                    is_promoting = host.secondary is not None and host.secondary.acked is not None
-                    is_promoting |= second < HANDOVER_WAIT and _may_relinquish(host)
-                    if host.powered and not (host.domain or is_promoting) and host.check_boot() is None:
-                        host.create_domain()
+                if isinstance(host, PairHost) and host.record.volumes:
+                    _start_in_pair(host, second)
             serving = world.serving(1)
             served = served + 1 if serving and not any(map(_is_shutting_down, serving)) else 0
             if served == STABLE:
@@ -234,7 +229,8 @@ class LivenessOracle:
         """Return whether the guest's owner can send a host a copy with every confirmed write."""
         if isinstance(host, PairHost):
             owner: Host = host.other
-            is_sending = host.other.domain is not None and (host.other.engine or host.other.primary_due_ns) is not None
+            has_primary = (host.other.engine or host.other.primary_due_ns) is not None
+            is_sending = has_primary if owner.domain else owner.record.is_owner  # by an offline switchover
         else:
             assert isinstance(host, ClusterHost)
             owner, is_sending = _owner(host.world), True  # the agents also copy the disks of a guest that is down
@@ -329,8 +325,7 @@ class LivenessOracle:
         if not other.record.is_owner or other.record.never_ran:
             return None
         # Neither host stores that output was released, so only the owner's volume can rule out a later write.
-        may_have_later_write = other.storage != "works" or other.disk != host.disk
-        return Excuse.POSSIBLY_OUTDATED if may_have_later_write else Excuse.NOT_COMPARED
+        return None if self._is_up(other) else Excuse.POSSIBLY_OUTDATED
 
     # ------------------------------------------------------------ the loss of a standby
 
@@ -405,6 +400,19 @@ class LivenessOracle:
             is_last_shutdown = all(map(_is_shutting_down, up)) or not any(map(_is_shutting_down, involved))
             return bool(world.etcd.spec.move_to) or is_drained or not world.etcd.quorum or not is_last_shutdown
         return False
+
+
+def _start_in_pair(host: PairHost, second: int) -> None:
+    """Follow the runbook for a guest that is down, because no daemon of a pair boots one: run `xl create`, or
+    `switchover` on a host that cannot run the guest. Neither is an override.
+    """
+    is_promoting = host.secondary is not None and host.secondary.acked is not None
+    if not host.powered or host.domain or is_promoting or (second < HANDOVER_WAIT and _may_relinquish(host)):
+        return
+    if host.start_fails or not host.uplink:
+        host.switch_over_offline()
+    elif host.check_boot() is None:
+        host.create_domain()
 
 
 def _owner(world: Cluster) -> ClusterHost:

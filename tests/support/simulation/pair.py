@@ -8,9 +8,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
+from checkpointd.ha import start_rules
+from checkpointd.ha.containment import compare
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.owner.arbiter import SwitchedOver
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, PeerAddress
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, PeerAddress, VolumeContent, VolumeRecord
+from checkpointd.ha.standby.arbiter import Sender
+from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield, NextAction
@@ -77,6 +82,8 @@ class Pair(World):
                     engine.colo = ColoMode(engine)
             case ["switchover", name]:
                 host(name).request(e.SwitchoverRequested())
+            case ["switchover-offline", name]:
+                host(name).switch_over_offline()
             case ["force-standalone", name]:
                 host(name).force_standalone()
             case ["force-failover", name]:
@@ -173,6 +180,40 @@ class PairHost(Host):
     def request(self, event: e.PrimaryEvent) -> None:
         if engine := self.engine:
             engine.call(lambda: engine.handle(event))
+
+    def switch_over_offline(self) -> bool:
+        """Run `switchover` for a stopped guest, as admin/offline_switchover.py and secondary/learners.py do. Return
+        whether the guest has moved. The copy takes no time, but a failed write can interrupt it.
+        """
+        record, other, peer = self.record, self.other, PeerAddress(self.other.name, 1)
+        is_stopped = self.powered and not (self.domain or self.rebooting or self.engine)
+        if not is_stopped or not self.storage == other.storage == self.store.condition == "works":
+            return False
+        target = self.connect(other.name)
+        if target is None or start_rules.may_offer(record, StartAttempt("", [self.probe])):
+            return False
+        target.drain()
+        if target.objection(self.name, "", record.lineage, record.arbiter, record.term) or target.has_volume_open:
+            return False
+        sender = Sender(record.arbiter, self.name, record.term)
+        if not arbiter_of(other.record).admits_learner(other.record, sender, record.generations):
+            return False
+        probe = other.probe
+        if start_rules.may_overwrite(
+            other.record, [probe], compare(other.record, [probe], record.lineage, {}), created=True
+        ):
+            return False
+        volume = VolumeRecord(probe.path, probe.identity, VolumeContent.REPLICA, probe.disk)
+        try:
+            other.update(lambda old: old.standing_by(self.name, record.lineage, [volume]).without_replica())
+            other.disk = self.disk
+            self.update(lambda old: old.offered_to(peer))
+            other.update(lambda old: old.without_replica(final=True).took_over_offline(record.term))
+        except StateError:
+            return False
+        target.handle(ev.RecordLoaded(other.record))
+        self.world.publish(f"{other}: takes the stopped guest over")
+        return True
 
     def force_standalone(self) -> None:
         """Run `standalone --force` for a running primary, if its assertion is true."""

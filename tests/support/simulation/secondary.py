@@ -143,23 +143,12 @@ class Secondary(Process):
         if (volumes := self._probe_for_boot()) is None:
             return UNREACHABLE
         self.handle(ev.RecordLoaded(self.host.record))
-        host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
-        running = host.domain is not None and not superseded_domain(
-            host.domain.handover, host.record, source.generations
-        )
-        if not running and (
-            early := boot_request.reply_in_takeover(
-                self.machine, self.handle, host.record, request, volumes, rebooted=rebooted
-            )
-        ):
-            return early.objection
-        disks = boot_request.compare(host.record, volumes, request, never_ran=self.machine.has_relinquished)
-        refusal = start_rules.objection(
-            host.record, disks, running=running, replica=replica, arbiter=arbiter, term=term
-        ) or boot_request.sync_relinquish(host.store, host.record, request)
-        if refusal is None:
-            self.handle(ev.BootPermitted(Sender(arbiter, key, term)))
-        return refusal or (start_rules.UP_TO_DATE if self.machine.up_to_date.may_be_set else None)
+        host, record = self.host, self.host.record
+        running = host.domain is not None and not superseded_domain(host.domain.handover, record, source.generations)
+        reply = boot_request.reply(self, record, request, volumes, key=key, rebooted=rebooted, running=running)
+        if reply.objection is None and boot_request.needs_relinquish(record, request):
+            reply = boot_request.relinquish(host.store, record)
+        return reply.objection
 
     def _probe_for_boot(self) -> list[VolumeProbe] | None:
         """Return the volumes for the reply to a start gate; None: there is no reply yet, because the probe hangs."""

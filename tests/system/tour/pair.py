@@ -287,6 +287,30 @@ def pair_both_hosts_lost(site: Site) -> None:
 
 
 @step(after=pair_protect)
+def pair_owner_cannot_boot(site: Site) -> None:
+    """After a site failure under load, the owner's toolstack is broken. `switchover` moves the guest without it."""
+    a, b = site.a, site.b
+    with a.stays_protected():
+        site.guest(WRITER)
+        site.served_by(a)
+    site.cut_power(b, a)
+    in_parallel(Host.power_on, a, b)
+    b.run(f"until systemctl is-active {SECONDARY}; do sleep 1; done")
+    b.run(f"xl create {FILE}", r"checkpointd\s+switchover\s+web", code=None)
+    a.run(f"systemctl disable --now {PRIMARY}; pkill -STOP xenstored")
+    a.checkpointd("switchover web", "is stopped on")
+    a.run("pkill -CONT xenstored")
+    read = f"debugfs -cR 'cat /load' '{VOLUME}?offset={debian.PARTITION}' 2>/dev/null | cksum"
+    b.run(read, a.run(read, f" {256 << 10}$").strip())
+    b.run(f"xl create {FILE}")
+    site.served_by(b, booted=True)
+    a.run(f"xl create {FILE}", "runs on the peer", code=None)
+    a.run(f"systemctl start {SECONDARY}")
+    b.run(f"systemctl start {PRIMARY}")
+    site.protected_on(b)
+
+
+@step(after=pair_protect)
 def pair_toolstack(site: Site) -> None:
     """A second domain of the guest is refused. `xl save` ends the protection without a failover."""
     a = site.a

@@ -65,6 +65,24 @@ def test_admit_devices_of_one_domain_share_a_generation(host: OwnedHost, peer: M
     assert (host.record.generations[:-1], host.record.replicated, peer.call_count) == (before, False, 1)
 
 
+def test_admit_refuses_a_guest_that_was_offered_to_the_peer_after_its_consent(host: OwnedHost, peer: Mock) -> None:
+    host.protect()
+    standby = host.record.peer
+    assert standby is not None
+    for _ in range(2):  # the second offer changes only the term
+        with pytest.raises(OwnershipError, match="switched over"):
+            start_gate.admit(
+                host.records,
+                WEB,
+                "web",
+                "next",
+                {"xvda": host.image},
+                prepare=lambda: host.change(lambda old: old.offered_to(standby)),
+            )
+    host.boot()
+    assert peer.call_count == 3
+
+
 def test_admit_peer_objects_prepares_and_stores_nothing(host: OwnedHost, peer: Mock) -> None:
     host.protect()
     before, prepare, peer.return_value = host.record, Mock(), RUNNING

@@ -336,10 +336,10 @@ def test_client_keys_remote_secondary_uses_only_trusted_key_whatever_its_name(tm
         domid=4, state_dir=tmp_path, run_dir=tmp_path, secondary=SecondaryAddress("standby.lan", 1, 2)
     )
     with pytest.raises(KeyFileError, match=r"standby\.lan"):
-        main.client_keys(options)
+        main.client_keys(options.state_dir, options.secondary)
     key = KeyStore(tmp_path / "other").own().public
     KeyStore(tmp_path / "keys").trust("B", key)
-    assert main.client_keys(options)[1].key == key
+    assert main.client_keys(options.state_dir, options.secondary)[1].key == key
 
 
 def test_serve_default_metrics_port_in_use_picks_another(tmp_path: Path) -> None:
