@@ -7,6 +7,7 @@ It starts at the earliest of three times:
 - without --interval: when output waits, the last checkpoint is acked, the guest is idle, and the budget allows it.
 
 Before any of them, the guest runs for as long as it was last paused, unless that pause was an isolated stall.
+While acks take longer than the interval, only a Trigger starts a checkpoint before the last one is acked.
 Flow control (flow_control.py) overrides all of this for a guest that fills its window.
 """
 
@@ -38,6 +39,9 @@ SLOW_ACKS = 8
 # A checkpoint within this share of the base interval shows that the delay has passed, as after one slow suspend. It is
 # less than half, so that jitter on a long link does not have that effect.
 FAST_CHECKPOINT = 0.4
+# The longest wait of a checkpoint for a slow ack of the last one. A client that waits for two acks of this length is
+# close to the default --max-output-delay. The limit is for an ack that never comes, as after the end of a session.
+SLOW_ACK_WAIT_NS = 2_000_000_000
 # A guest has clients once its output has waited again and again for this long. A probe with a TLS handshake is shorter.
 SUSTAINED_NS = 2_000_000_000
 MAX_GAP_NS = 750_000_000  # without output, within that time; the throttle can delay a request by two long epochs
@@ -330,6 +334,9 @@ class Scheduler:
         start = self._interval_start + (self.interval_ns if self.overdue_since is None else self.policy.ns)
         if self._first_output != NEVER:
             start = min(start, self._start_for_output())
+        if self._acked == NEVER and self._ack_ns > self.policy.ns:
+            # The epoch could not be sent before that ack, and all later output would wait for one more.
+            start = max(start, self._taken + SLOW_ACK_WAIT_NS)
         start = min(max(start, self._not_before, self._retry), self._requested)
         self.next_start = max(start, min(now, self.next_start))  # a start in the past would count as overdue
 

@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.primary.machine import PrimaryState, admission, policy
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.scheduler import Fixed
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
 from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, SECOND, Guest, Host, Load
 from tests.support.rigs.primary_machine import BASE, MS
 
@@ -266,6 +266,20 @@ def test_late_heartbeats_on_a_slow_link_delay_no_client_at_the_end_of_a_sync(meg
     host.run(5)
     assert PrimaryState.INVALIDATING not in guest.states
     assert guest.longest_wait(host.now) <= LIMIT
+
+
+@pytest.mark.parametrize("interval", [OutputDriven(), Fixed(100 * MS)])
+@pytest.mark.parametrize("ack_ms", [150, 500, 1300])
+def test_client_waits_for_only_two_slow_acks(interval: IntervalPolicy, ack_ms: int) -> None:
+    """Each request just misses a checkpoint. Three acks of 1.3 s would cost the guest its protection."""
+    guest = Guest(IDLE, 4 * MIB, interval=interval, request_ns=2 * MS, in_cluster=True)
+    host = slowed(guest, GIGABIT)
+    host.run(5)
+    for host.ack_ns in (ack_ms * MS // 2, ack_ms * MS):
+        host.run(10)
+    host.measure(20)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+    assert guest.longest_wait(host.now) <= 2.1 * host.ack_ns
 
 
 def test_sync_of_a_guest_without_clients_completes_although_acks_stay_slow() -> None:
