@@ -20,6 +20,9 @@ from checkpointd.util.fitness import OK, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
 
 UNFIT_LIMIT: Final = MINUTE // 2  # longer than the restart of an agent, or an election in etcd
+# An engine reports a slow standby for two minutes after its late acks. The rest outlasts a passing overload, such as
+# the resyncs after a host's failure, which a replacement would prolong.
+SLOW_LIMIT: Final = 5 * MINUTE
 # The first and the longest time between two replacements. A slow standby still protects the guest, and the cause may be
 # the owner's link.
 UNFIT_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
@@ -55,6 +58,11 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
     return STANDBY_SLOW if engine.standby_slow else None
 
 
+def is_unfit(fault: Problem | None) -> bool:
+    """Return whether the guest would not fail over to a standby with this fault."""
+    return fault not in (None, STANDBY_SLOW)
+
+
 def _is_unanswered(network: Evidence) -> bool:
     return network.problem.code == "probe-address-unreachable" if network.problem else network == UNKNOWN
 
@@ -69,29 +77,37 @@ class Replacement:
         self._record: TermRecord | None = None
         self._fault: Problem | None = None
         self._observed = 0
-        # The time with a fault, less half of the time without, so that a fault that flaps adds up too.
-        self._unfit_for = 0
+        # The time with each kind of fault, less half of the time without, so that a fault that flaps adds up too.
+        self._unfit_for = self._slow_for = 0
 
     def observe(self, record: TermRecord, fault: Problem | None, now: int, *, protected: bool) -> int | None:
         """Record the present `fault` of the standby in `record`, and whether the guest is `protected`. Return the time
         in ns at which to replace the standby if the fault lasts; None if there is no fault.
         """
         if record == self._record:
-            elapsed = now - self._observed
-            self._unfit_for = min(max(self._unfit_for + (elapsed if self._fault else -elapsed // 2), 0), UNFIT_LIMIT)
+            elapsed, was_slow = now - self._observed, self._fault == STANDBY_SLOW
+            self._unfit_for = _added(self._unfit_for, elapsed, UNFIT_LIMIT, is_present=is_unfit(self._fault))
+            self._slow_for = _added(self._slow_for, elapsed, SLOW_LIMIT, is_present=was_slow)
         else:
-            if self._record and self._record.standby and self._unfit_for >= UNFIT_LIMIT:
+            if self._record and self._record.standby and self._has_lasted:
                 self.replaced[self._record.standby] = now
-                self._hold_down.start(now)
-            self._unfit_for, self.last_fault = 0, None
-        if self._unfit_for >= UNFIT_LIMIT or (fault and self.last_fault is not None):
+                (self._unfit if self._unfit_for >= UNFIT_LIMIT else self._slow).start(now)
+            self._unfit_for, self._slow_for, self.last_fault = 0, 0, None
+        if self._has_lasted or (fault and self.last_fault is not None):
             self.last_fault = now
         self._record, self._fault, self._observed = record, fault, now
         if record.standby and protected and not fault and now >= self._unfit.until:  # the last replacement has helped
             self.replaced.pop(record.standby, None)
             self._unfit.length = 0
-        return max(now + UNFIT_LIMIT - self._unfit_for, self._hold_down.until) if fault else None
+        if fault == STANDBY_SLOW:
+            return max(now + SLOW_LIMIT - self._slow_for, self._slow.until)
+        return max(now + UNFIT_LIMIT - self._unfit_for, self._unfit.until) if fault else None
 
     @property
-    def _hold_down(self) -> HoldDown:
-        return self._slow if self._fault == STANDBY_SLOW else self._unfit
+    def _has_lasted(self) -> bool:
+        return self._unfit_for >= UNFIT_LIMIT or self._slow_for >= SLOW_LIMIT
+
+
+def _added(total: int, elapsed: int, limit: int, *, is_present: bool) -> int:
+    """Return the `total` time of a fault after a further `elapsed` ns, between 0 and `limit`."""
+    return min(max(total + (elapsed if is_present else -elapsed // 2), 0), limit)

@@ -24,10 +24,9 @@ from checkpointd.cluster.machine.placement import (
     memory_bytes,
     sync_time,
 )
-from checkpointd.cluster.machine.replacement import Replacement, standby_fault
+from checkpointd.cluster.machine.replacement import Replacement, is_unfit, standby_fault
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, HoldDown
 from checkpointd.cluster.reports import EngineState, LearnerState, VolumeReport
-from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import MINUTE, SECOND
 from checkpointd.ha.schema import Drain, GuestSpec, Host
@@ -187,14 +186,15 @@ class StandbyChoice:
         if not self._is_protected:
             self._needs_learner = self._local.engine is not None  # the engine may only be slow to reply
             return self._abandon(standby, fault)
-        if self._owner.is_shutting_down and not _is_unfit(fault):
+        if self._owner.is_shutting_down and not is_unfit(fault):
             return None  # there is no time for another sync
-        if _is_unfit(fault):
+        if is_unfit(fault):
             return self._replace(standby, fault, self.successors(urgent=True))
         if standby.drain or self.spec.move_to not in (None, standby.id):
             return self._replace(standby, fault, self.successors())
         if fault:  # a slow standby in another zone is better than a fast one in this zone
-            return self._replace(standby, fault, self._not_closer_than(standby, self.successors()))
+            faster = [host for host in self.successors() if not self._is_slow(host)]
+            return self._replace(standby, fault, self._not_closer_than(standby, faster))
         self._needs_learner = bool(self.spec.learner) and self._was_unfit_recently()
         if self._owner.zone and not self._is_apart(standby):
             return self._change_zone(standby)
@@ -282,7 +282,7 @@ class StandbyChoice:
         if engine and engine.state is not EngineState.SYNCING:
             return None
         usable = self._usable()
-        if _is_unfit(fault):
+        if is_unfit(fault):
             return self._change_to(usable)
         cheap = [host for host in usable if self._is_cheap(host) and not host.drain and host.id not in memory.failures]
         if standby.drain and cheap:
@@ -324,7 +324,7 @@ class StandbyChoice:
         """Take the next step in replacing a working standby with one of `hosts`: copy the disks to a learner, wait for
         the guest's turn, and only then remove the standby. So only the memory is synced without protection.
         """
-        memory, is_urgent = self.memory, _is_unfit(fault)
+        memory, is_urgent = self.memory, is_unfit(fault)
         if not (is_urgent or self.spec.move_to) and self.is_before(memory.failed_moves.until):
             hosts = []
         if fault and hosts:
@@ -485,6 +485,11 @@ class StandbyChoice:
         volumes = self.placement.report(host.id, self.uuid).volumes if is_ready else self.memory.volumes.get(host.id)
         return bytes_to_sync(self.spec, self._local.volumes, volumes or {})
 
+    def _is_slow(self, host: Host) -> bool:
+        """Return whether `host` is a slow standby of any guest that runs here."""
+        slow = (each for each in self.view.local.guests.values() if each.engine and each.engine.standby_slow)
+        return any(each.stored and each.stored.record.standby == host.id for each in slow)
+
     def _is_apart(self, host: Host) -> bool:
         return self._owner.is_apart_from(host)
 
@@ -546,8 +551,3 @@ class StandbyChoice:
 
     def _write(self, spec: GuestSpec) -> a.Action:
         return a.UpdateSpec(self.uuid, self.spec, spec)
-
-
-def _is_unfit(fault: Problem | None) -> bool:
-    """Return whether the guest would not fail over to a standby with this fault."""
-    return fault not in (None, STANDBY_SLOW)

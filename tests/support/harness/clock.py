@@ -53,6 +53,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
     "checkpointd.cluster.machine.standby_choice.HANDOVER_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.replacement.UNFIT_LIMIT": NEVER_NS,
+    "checkpointd.cluster.machine.replacement.SLOW_LIMIT": NEVER_NS,
     "checkpointd.cluster.machine.stopped.REPLY_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.local.final_disks.HUNG_LIMIT": _DAY_NS // 10**9,
     "checkpointd.daemon.fitness_monitor.DEADLINE_NS": _DAY_NS,

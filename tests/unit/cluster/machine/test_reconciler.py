@@ -34,6 +34,7 @@ from checkpointd.daemon.status_snapshot import HUNG
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.primary.machine import late_acks
 from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence
@@ -785,6 +786,40 @@ def test_flapping_standby_is_replaced_only_if_it_is_mostly_unfit(tenths: int, re
     reconciler, step = Reconciler(), replacement.UNFIT_LIMIT // 30
     views = (UNFIT["not ready"] if n % 10 < tenths else KEPT["fit"] for n in range(300))
     assert any(reconciler.step(each, n * step) for n, each in enumerate(views)) is replaced
+
+
+SLOW = replicating(replace(FIT_ENGINE, standby_slow=True))
+
+
+@pytest.mark.parametrize("late_reports", [False, True])
+def test_standby_is_not_replaced_for_the_late_acks_of_a_passing_overload(late_reports: bool) -> None:
+    """Acks are late for two minutes, and count for the engine's whole window. A late report must not end the wait."""
+    reconciler, late = (
+        Reconciler(),
+        replicating(replace(FIT_ENGINE, standby_slow=True), state=ReplicaState.UNRESPONSIVE),
+    )
+    views = [late if late_reports and n % 10 == 9 else SLOW for n in range(120 + late_acks.WINDOW)]
+    assert not any(reconciler.step(each, n * SECOND) for n, each in enumerate(views + 600 * [KEPT["fit"]]))
+
+
+def test_standby_that_stays_slow_is_replaced() -> None:
+    turn = a.UpdateSpec(UUID, SPEC, replace(SPEC, move_term=PAIRED.term))
+    assert first_action(SLOW) == (turn, replacement.SLOW_LIMIT)
+
+
+def test_slow_standby_that_becomes_unfit_is_replaced_as_soon_as_any_other() -> None:
+    reconciler, now = Reconciler(), 10 * SECOND
+    assert not reconciler.step(SLOW, 0)
+    assert first_action(UNFIT["secondary hangs"], reconciler, now)[1] == now + replacement.UNFIT_LIMIT
+
+
+@pytest.mark.parametrize(("current", "is_replaced"), [(SLOW, False), (UNFIT["not ready"], True)])
+def test_host_that_is_slow_for_another_guest_replaces_only_an_unfit_standby(current: a.View, is_replaced: bool) -> None:
+    other = view(replace(PAIRED, standby=C.id), engine=replace(FIT_ENGINE, standby_slow=True)).local.guests[UUID]
+    current = replace(current, local=replace(current.local, guests={**current.local.guests, "other": other}))
+    cluster = {**current.cluster.guests, "other": Guest(SPEC, replace(PAIRED, standby=C.id))}
+    current, reconciler = replace(current, cluster=replace(current.cluster, guests=cluster)), Reconciler()
+    assert any(reconciler.step(current, n * 60 * SECOND, {"other"}) for n in range(20)) is is_replaced
 
 
 @pytest.mark.parametrize(("fault", "most"), [(REFUSAL, 30), (STANDBY_SLOW, 5)])
