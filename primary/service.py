@@ -424,7 +424,7 @@ class PrimaryService:
         A Tick expires timeouts, so it must not overtake an ack. Under load it therefore waits in the event queue, and
         is queued again if the events ahead of it have taken long.
         """
-        idle_until = min(self._clock() + self._options.heartbeat, self._ticked_ns + TICK_NS)
+        idle_until = min(self._clock() + max(self._options.heartbeat, self._machine.idle_ns), self._ticked_ns + TICK_NS)
         while True:
             if self._sender.deadline <= self._clock():
                 self._sender.step()

@@ -272,6 +272,11 @@ class PrimaryMachine:
         """The extra time that a sync's part gets before it times out, because the secondary's replies are late."""
         return TURNS_PER_PART * self.sync_delay_ns
 
+    @property
+    def idle_ns(self) -> int:
+        """The ns for which the driver may omit its periodic ticks. 0 unless a sync waits while heartbeats are late."""
+        return self._next.poll_ns if self.sync_may_wait and not (self.in_flight or self.flow.is_suspended) else 0
+
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
         if self._shutdown is not None:

@@ -17,6 +17,10 @@ if TYPE_CHECKING:
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
 PROBE_INTERVAL_NS = 10_000_000_000  # between the parts of a sync that cannot converge; it uses a tenth of the link
 QUEUE_POLL_NS = 50_000_000  # between polls of a queued sync; the default heartbeat wakes the loop that often anyway
+# While heartbeats are late, a sync polls less often. It keeps within these limits, because a client may wait for a disk
+# write meanwhile: in ns, and as a share of --max-output-delay.
+MAX_POLL_NS = 250_000_000
+MAX_POLL_SHARE = 0.05
 # If the write log is half full and no checkpoint can start within this time, the log is drained without one. The guest
 # may be unable to suspend because its writes wait for space in the log.
 WRITE_LOG_GRACE_NS = 100_000_000
@@ -106,6 +110,13 @@ class NextEpoch:
         if self.suspend.retry_at is not None:
             return self.suspend.retry_at
         return self.flow.checkpoint_at(self.scheduler.next_start)
+
+    @property
+    def poll_ns(self) -> int:
+        """The least time between two polls of a sync: half the delay of heartbeats. No reply is expected any sooner,
+        and the polls of many guests would take the CPU time that an overloaded host needs for one sync.
+        """
+        return round(min(self.flow.window.delay_ns / 2, MAX_POLL_NS, MAX_POLL_SHARE * self._policy.delay_limit_ns))
 
     @property
     def throttle_deadline(self) -> int:
@@ -286,7 +297,7 @@ class NextEpoch:
         if event.sync_waits or event.writes or event.to_copy < self._to_copy:
             self.stall.progressed(now)
         if not event.writes:
-            self._not_before = now + (QUEUE_POLL_NS if event.sync_waits else DISK_POLL_NS)
+            self._not_before = now + max(QUEUE_POLL_NS if event.sync_waits else DISK_POLL_NS, self.poll_ns)
         self.part += event.writes > 0
         self.flow.writes_staged()
         self.starts_resync = False

@@ -31,7 +31,7 @@ def handled_by_busy_loop(durations_ns: list[int], source: str) -> list[type]:
     service = Mock(_clock=Clock(lambda: now[0]), _events=EventQueue(), _ticked_ns=0, _progress=0, _tick_queued_ns=None)
     service._sender.deadline, service._tick_requeues = NEVER, 0
     service._storage, service._has_changed = None, False
-    service._options.heartbeat = TICK_NS
+    service._options.heartbeat, service._machine.idle_ns = TICK_NS, 0
     service._machine.deadline.return_value = service._colo.deadline = None
     service._count_backlog.return_value = NEVER
     service._scheduling.read_output.return_value = False

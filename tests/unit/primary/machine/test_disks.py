@@ -11,8 +11,9 @@ from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.machine import LAST_WRITES_NS
+from checkpointd.primary.machine.next_epoch import DISK_POLL_NS, QUEUE_POLL_NS
 from checkpointd.primary.machine.scheduler import Trigger
-from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, protected, reason_code
+from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, protected, reason_code, welcomed
 
 GIB = 1 << 30
 SECOND = 1000 * MS
@@ -237,3 +238,27 @@ def test_queued_sync_keeps_its_phase_and_does_not_time_out(to_copy: int, kind: t
         assert kinds(machine.handle(e.Tick(now), now)) == [kind]
     machine.handle(e.Staged(0, 0, to_copy=to_copy, sync_waits=True), now)
     assert kinds(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), now)) == [kind], "the write log cannot wait"
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize(
+    ("delay_ms", "limit_ms", "poll_ms"), [(0, 5000, 0), (400, 5000, 200), (3000, 5000, 250), (3000, 2000, 100)]
+)
+def test_waiting_sync_polls_less_often_while_heartbeats_are_late(
+    delay_ms: int, limit_ms: int, poll_ms: int, is_queued: bool
+) -> None:
+    machine = welcomed(disks=True, max_output_delay_ns=limit_ms * MS)
+    machine.handle(e.Staged(0, 0, to_copy=GIB), 0)
+    assert kinds(machine.handle(e.Tick(SECOND, delay_ns=delay_ms * MS), SECOND)) == [e.CaptureDisks]
+    machine.handle(e.Staged(0, 0, to_copy=GIB, sync_waits=is_queued), SECOND)
+    assert machine.deadline() == SECOND + (poll_ms * MS or (QUEUE_POLL_NS if is_queued else DISK_POLL_NS))
+    assert machine.idle_ns == poll_ms * MS
+
+
+def test_ticks_stay_frequent_if_a_client_may_wait_although_heartbeats_are_late() -> None:
+    sending = welcomed(disks=True)
+    sending.handle(e.Staged(0, 0, writes=4096, to_copy=GIB), 0)
+    sending.handle(e.Staged(1, 0, writes=4096, to_copy=GIB), 0)
+    for machine in (sending, protected(disks=True)):
+        machine.handle(e.Tick(MS, delay_ns=SECOND), MS)
+        assert machine.idle_ns == 0
