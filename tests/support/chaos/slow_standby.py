@@ -256,8 +256,9 @@ class Campaign:
         names, changed = {guest.name for guest in fitting}, dict[str, float]()
         for event in (each for each in history.read(self._owner.state_dir) if each.role == "primary"):
             since, changed[event.guest] = changed.get(event.guest, 0), event.time
-            # The next secondary may send heartbeats long before it replies to HELLO.
-            was_killed = since < lost < event.time and event.code == "peer-restarted"
+            # This sync has begun with the secondary that was lost. The next one replies to heartbeats long before
+            # HELLO, which prevents the peer timeout, but it never acknowledges a part of that sync.
+            was_killed = since < lost < event.time and event.code in ("peer-restarted", "ack-timeout")
             if event.time < began or lost <= event.time <= lost + DETECTION or was_killed:
                 continue
             is_allowed = event.state == "protected" or (

@@ -14,7 +14,16 @@ from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.output_delay import BACKOFF_NS, BACKOFF_RESET_NS, RECONNECT_GRACE_NS
 from checkpointd.primary.machine.scheduler import Fixed
-from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, protected, send_next, welcomed
+from tests.support.rigs.primary_machine import (
+    BASE,
+    MS,
+    MachineWithGuest,
+    kinds,
+    protected,
+    reason_code,
+    send_next,
+    welcomed,
+)
 
 LIMIT = BASE.max_output_delay_ns
 
@@ -262,3 +271,16 @@ def test_sync_waits_longer_for_an_ack_only_while_heartbeats_are_late(delay_ms: i
     machine.handle(e.Sent(machine.epoch, 0), MS)
     machine.handle(e.Tick(now - age_ms * MS, delay_ns=delay_ms * MS), now)
     assert machine.state is (p.PrimaryState.SYNCING if is_kept else p.PrimaryState.DISCONNECTED)
+
+
+def test_sync_ends_at_the_ack_timeout_if_a_restarted_secondary_replies_only_to_heartbeats() -> None:
+    """The secondary is lost at the time 0. The next one starts after 8 s, and is slow to open the disks."""
+    machine = welcomed()
+    machine.handle(e.Staged(0, 3, 3), 0)
+    for now in range(250 * MS, 20_000 * MS, 250 * MS):
+        if now == 9000 * MS:
+            machine.handle(e.SendFailed(machine.epoch, 0, "no data was delivered"), now)
+        machine.handle(e.Tick(now if now >= 8000 * MS else 1), now)
+        if not machine.peer_up:
+            break
+    assert (reason_code(machine), now, machine.output.buffering) == ("ack-timeout", 14_250 * MS, False)
