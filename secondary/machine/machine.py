@@ -827,7 +827,8 @@ class SecondaryMachine(MachineState):
             return
         assert self.claim is not None, "the state is `claiming`"
         assert self.committed is not None, "a claim requires an acked epoch"
-        fault, self.takeover.attempt_ns = self.yielded_for, None
+        fault = self.yielded_for
+        self.takeover.reset_attempt()
         self._write(
             ev.StoreClaim(
                 self.term,
@@ -935,7 +936,8 @@ class SecondaryMachine(MachineState):
     def _enter_term(self, record: Ownership) -> None:
         self.record, self.term, self.next_epoch = record, record.term, max(self.next_epoch, record.next_epoch)
         self.writing = self.override = self.failure = self.retry_ns = None
-        self.takeover.attempt_ns, self.takeover.next_cancel_ns = None, 0
+        self.takeover.reset_attempt()
+        self.takeover.next_cancel_ns = 0
         self.up_to_date = UpToDateFlag(is_set=record.up_to_date)
 
     def _close_session(self, reason: Problem, *, retain: bool = False) -> None:
@@ -957,7 +959,7 @@ class SecondaryMachine(MachineState):
     def _promote(self, reason: Problem | None) -> None:
         """Start the guest, whatever defect has appeared since the claim: the replica is the only copy of its memory."""
         self._enter(SecondaryState.PROMOTING, reason)
-        self.takeover.attempt_ns = None
+        self.takeover.reset_attempt()
         if self.committed is None:
             self._emit(ev.ResumeFailover())
         else:

@@ -40,6 +40,10 @@ class TakeoverTimers:
         else:
             self.attempt_ns = 0 if self.attempt_ns is None else self.attempt_ns + gap_ns
 
+    def reset_attempt(self) -> None:
+        """Discard the duration of the last attempt, because the next one may begin before another tick."""
+        self.attempt_ns = None
+
     def on_boot_request(self) -> None:
         self.last_request_ns = self.now_ns
         if self.boot_request_ns is None:
