@@ -175,6 +175,7 @@ class GuestReport:
     position: EpochId | None = None  # of its copy, unless an engine is advancing it: see ha/position.py
     boots_from_disks: tuple[EpochId, ...] = ()  # in the history of its copy: see ha/ownership.py
     pending_boots: tuple[EpochId, ...] = ()  # the last of those, until the start gate has admitted a domain
+    base_generation: str = ""  # as in Ownership
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
     volumes: Mapping[str, VolumeReport] = field(default_factory=dict)  # by disk
     domain: DomainState = DomainState.ABSENT
@@ -185,6 +186,7 @@ class GuestReport:
     recent_crashes: int = 0  # on the owner: see RestartPolicy
     output_blocked: bool = False  # the domain's output may be buffered
     storage_suspect: bool = False  # on a present or former owner without an engine: its volume test has not passed
+    volumes_work: bool | None = None  # by that test, apart from an earlier I/O error of the guest; None: not tested
     engine: EngineReport | None = None
     engine_exit: Failure | None = None  # the last error with which a primary has exited here, however old
     last_failure: Failure | None = None  # on the owner: see Attempts

@@ -305,6 +305,11 @@ class Ownership:
         return self.generations[-1] if self.generations and is_known and not is_partial else ""
 
     @property
+    def base_generation(self) -> str:
+        """As `complete_generation`, but without the generation of a failover whose guest has never run here."""
+        return "".join(self.failover.generations[-1:]) if self.failover and self.never_ran else self.complete_generation
+
+    @property
     def is_owner(self) -> bool:
         return self.owner == self.host
 

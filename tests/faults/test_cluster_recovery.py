@@ -24,7 +24,7 @@ from deploy.demos.cluster_rig import ClusterHost, ClusterRig, wait_ready
 from deploy.demos.embedded import erase_volatile
 from tests.support.harness.clock import ON_REQUEST
 from tests.support.harness.processes import TIMEOUT, becomes_true, send_signal, until
-from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks
+from tests.support.rigs.cluster_clocks import clock_of, time_out_owner, use_skipping_clocks
 from tests.support.rigs.etcd import client_of
 from tests.support.rigs.host_crash import move_to_earlier_boot
 from tests.support.rigs.snapshot_disk import SnapshotDisk
@@ -37,6 +37,18 @@ ENDLESS_SYNC = (
     "from checkpointd.primary.machine import machine, policy\n"
     "policy.COMPARE_NS = 10**9; machine.PrimaryMachine._next_arena = lambda self: None"
 )
+HANGING_START = """
+import pathlib, time
+from checkpointd.util import failpoints
+
+def point(name, path=pathlib.Path("{path}")):
+    if name == "secondary.before-start":
+        path.touch()
+        while path.exists():
+            time.sleep(0.02)
+
+failpoints.point = point
+"""
 
 
 @pytest.fixture
@@ -266,6 +278,38 @@ def test_restarted_engine_keeps_the_replica_of_a_large_guest_until_a_client_wait
     assert records.load(web.uuid).up_to_date
     assert ask(web, "get k") == "old"  # long before --max-output-delay
     assert not records.load(web.uuid).up_to_date
+
+
+@pytest.fixture
+def hang_file(patch_file: Path) -> Path:
+    """On a later rig, a start from a replica creates this file, and hangs until it is removed."""
+    path = patch_file.with_name("hangs")
+    patch_file.write_text(HANGING_START.format(path=path))
+    return path
+
+
+@pytest.mark.expiring("secondary.commands.DROP_TIMEOUT")
+def test_guest_whose_start_hangs_boots_on_its_former_owner_and_the_late_start_runs_nothing(
+    hang_file: Path, rig: ClusterRig, web: DomainInfo
+) -> None:
+    alpha, beta = rig.hosts.values()
+    power_off(rig, alpha)
+    move_to_earlier_boot(alpha.directory)
+    time_out_owner(beta)
+    until(hang_file.exists, "the hang")
+    alpha.power_on()
+    clock = clock_of(beta, "agent")
+
+    def has_booted() -> bool:
+        clock.jump()
+        return becomes_true(alpha.hypervisor.domains, 1.0)
+
+    until(has_booted, "the boot on alpha")
+    save(web, "new")
+    hang_file.unlink()
+    wait_guest(beta, state="protected", host="alpha")
+    assert (beta.hypervisor.domains(), ask(web, "get k")) == ([], "new")
+    until(lambda: volume(beta, web) == volume(alpha, web), "equal volumes")
 
 
 def test_crashed_guest_is_booted_protected_and_reported(rig: ClusterRig, web: DomainInfo) -> None:

@@ -13,6 +13,7 @@ from checkpointd.cluster.machine.placement import Placement
 from checkpointd.ha.term import Cause
 from tests.support.simulation import bugs
 from tests.support.simulation.cluster import Cluster, ClusterHost
+from tests.support.simulation.colo import SecondaryVm
 from tests.support.simulation.event_loop import TICK, ViolationError
 from tests.support.simulation.liveness import Excuse, LivenessOracle, explore
 from tests.support.simulation.pair import Pair, PairHost
@@ -54,16 +55,17 @@ def test_standby_without_which_the_owner_has_continued_is_excused(mode: str) -> 
 @pytest.mark.parametrize(
     ("mode", "plant", "check", "first_seed"),
     [
-        ("cluster", bugs.ignore_the_owners_position, "lost write", 82),
-        ("cluster", bugs.leave_an_override_unpublished, "output commit|two copies", 5),
-        ("cluster", bugs.retry_a_failing_boot_forever, "liveness", 0),
-        ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 81),
+        ("cluster", bugs.ignore_the_owners_position, "lost write", 13),
+        ("cluster", bugs.leave_an_override_unpublished, "output commit|two copies", 3),
+        ("cluster", bugs.retry_a_failing_boot_forever, "liveness", 11),
+        ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 17),
         ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 4),
         ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 11),
-        ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 120),
-        ("cluster", bugs.remove_the_standby_when_the_engine_dies, "liveness", 138),
-        ("cluster", bugs.outdate_the_standby_of_an_owner_without_storage, "liveness", 95),
-        ("cluster", bugs.invalidate_the_replica_while_both_disks_hang, "liveness", 103),
+        ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 916),
+        ("cluster", bugs.remove_the_standby_when_the_engine_dies, "liveness", 60),
+        ("cluster", bugs.outdate_the_standby_of_an_owner_without_storage, "liveness", 167),
+        ("cluster", bugs.invalidate_the_replica_while_both_disks_hang, "liveness", 95),
+        ("cluster", bugs.keep_a_guest_whose_start_is_blocked, "liveness", 14),
     ],
 )
 def test_planted_bug_is_found_by_random_permanent_faults(
@@ -619,9 +621,84 @@ def test_pair_returns_a_guest_that_its_standby_cannot_start(commands: str, boots
     assert (world.host("b").domain, world.is_protected()) == (None, True)
 
 
-@pytest.mark.parametrize("commands", [commands for commands, _ in FAILED_TAKEOVERS[:3]])
-def test_cluster_returns_a_guest_that_its_standby_cannot_start(commands: str) -> None:
-    assert outcome(Cluster(), commands.replace("switchover a", "switchover-to b"))[0] == "serves"
+STEPS = ["until-standby-is claiming", "until-standby-is claimed", "until-standby-is promoting"]
+
+
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    ("cause", "then", "starts"),
+    [
+        ("power-off a", "wait 5; power-on a", ["a: guest boots"]),
+        ("power-off a", "wait 60; power-on a", ["a: guest boots"]),
+        ("power-off a", "wait 5; kill b secondary; power-on a", ["a: guest boots"]),
+        ("power-off a", "wait 5; power-off b; power-on b; power-on a", ["a: guest boots"]),
+        ("switchover-to b", "wait 0", []),
+        ("switchover-to b", "wait 1; power-off a; power-on a", ["a: guest boots"]),
+        ("cut a - all", "wait 30; reconnect a - all", []),
+        ("uplink a down", "wait 0", ["c: guest resumes from the replica"]),
+    ],
+)
+def test_cluster_returns_a_guest_whose_standby_loses_its_storage_in_the_takeover(
+    cause: str, step: str, fault: str, then: str, starts: list[str]
+) -> None:
+    world, commands = Cluster(), f"{cause}; {step}; storage b {fault}; {then}"
+    assert outcome(world, commands) == ("serves", starts)
+    with world.reporting(commands):  # the job that has hung continues, and must not start a second copy
+        apply_all(world, "storage b works; wait 5; recover")
+    assert "b: guest resumes from the replica" not in world.history
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_cluster_returns_a_guest_to_storage_that_works_again_after_an_error(fault: str) -> None:
+    commands = f"storage a fails; {STEPS[1]}; storage b {fault}; wait 30; storage a works"
+    assert outcome(Cluster(), commands) == ("serves", [])
+
+
+def test_cluster_moves_the_disks_of_a_guest_that_its_standby_can_neither_resume_nor_boot() -> None:
+    assert outcome(Cluster(), "power-off a; toolstack b fails; wait 5; power-on a")[0] == "serves"
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    "cause",
+    [
+        "power-off a",
+        "power-off a; storage a fails; power-on a",
+        "power-off a; volume a modified; power-on a",
+        "storage a fails",
+        "storage a hangs",
+    ],
+)
+def test_cluster_keeps_the_replica_on_failed_storage_unless_the_former_owner_can_run_the_guest(
+    cause: str, fault: str
+) -> None:
+    commands = f"{cause}; {STEPS[1]}; storage b {fault}; wait 90; storage b works"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+def test_cluster_does_not_return_a_guest_to_a_former_owner_that_was_rolled_back() -> None:
+    world = Cluster()
+    owner = world.host("a")
+    old = owner.record, owner.disk
+    apply_all(world, f"guest a reboot; wait 5; recover; power-off a; {STEPS[1]}; storage b hangs")
+    owner.store.durable, owner.disk = owner.store.record, _ = old
+    commands = "power-on a; wait 90; storage b works"
+    assert outcome(world, commands) == ("serves", ["a: guest boots", "b: guest resumes from the replica"])
+
+
+@pytest.mark.parametrize(
+    ("cause", "then", "seconds", "starts"),
+    [("switchover-to b", "wait 0", 55, []), ("power-off a", "power-on a", 295, ["a: guest boots"])],
+)
+def test_cluster_returns_a_guest_whose_start_hangs_on_working_storage(
+    monkeypatch: pytest.MonkeyPatch, cause: str, then: str, seconds: int, starts: list[str]
+) -> None:
+    monkeypatch.setattr(SecondaryVm, "domain_wait", property(lambda self: 3600 * self._secondary.machine.has_claimed))
+    world = Cluster()
+    apply_all(world, f"toolstack b fails; {cause}; {STEPS[2]}; {then}; wait {seconds}")
+    assert world.host("b").replica_state == "promoting"
+    assert outcome(world, "") == ("serves", starts)
 
 
 @pytest.mark.parametrize("fault", ["toolstack b fails", "storage b hangs"])

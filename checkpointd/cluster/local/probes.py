@@ -48,7 +48,9 @@ class Probes(Generic[Key, Result]):
             usable = late is not None and (not late.done.is_set() or late.generation == self._generation)
             probes[key] = late if late is not None and usable else self._start(query)
         deadline = time.monotonic() + self._timeout
-        self._late, results = {}, dict.fromkeys(probes)
+        # A query that hangs is also kept while its key is absent, or each return of the key would leak a thread.
+        self._late = {key: late for key, late in self._late.items() if key not in probes and not late.done.is_set()}
+        results = dict.fromkeys(probes)
         for key, probe in probes.items():
             was_late = probe.late
             if not was_late:

@@ -217,7 +217,7 @@ class LocalHost:
         self._statuses: Probes[DaemonEntry, PrimaryStatus | SecondaryStatus] = Probes(
             STATUS_TIMEOUT * timeout_factor, wake
         )
-        self._volume_tests: Probes[str, bool] = Probes(STATUS_TIMEOUT * timeout_factor, wake)
+        self._volume_tests: Probes[str, volumes.VolumeTest] = Probes(STATUS_TIMEOUT * timeout_factor, wake)
         self._intact: set[str] = set()  # guests whose volumes have passed an inspection, which is too slow to repeat
         self._volume_reports = VolumeReports(self.records, timeout_factor, wake)
         self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
@@ -283,8 +283,8 @@ class LocalHost:
                         domain.info
                     )
                 guests[uuid] = report
-            for uuid in self._suspect_storage(guests):
-                guests[uuid] = replace(guests[uuid], storage_suspect=True)
+            for uuid, result in self._test_volumes(guests).items():
+                guests[uuid] = _with_volume_test(guests[uuid], result)
             for uuid, measured in self._volume_reports.observe(guests, self._now()).items():
                 guests[uuid] = replace(guests[uuid], volumes=measured)
             for uuid, copy in self._copies.reports(_stopped_guests(guests, state)).items():
@@ -371,22 +371,24 @@ class LocalHost:
             position=load_position(self.records.host_dir, record) if _reports_position(domain.state, engine) else None,
             boots_from_disks=boots_from_disks(record.generations),
             pending_boots=record.pending_boots,
+            base_generation=record.base_generation,
             split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
 
-    def _suspect_storage(self, guests: Mapping[str, GuestReport]) -> list[str]:
-        """Test the volumes of the guests that have no engine here and may need another host's copy. Return the UUIDs of
-        those whose volumes fail, or have not responded yet.
+    def _test_volumes(self, guests: Mapping[str, GuestReport]) -> dict[str, volumes.VolumeTest | None]:
+        """Test the volumes of the guests that have no engine here, and for which a host has to be chosen. Return the
+        results by UUID; None: the volumes have not responded yet.
         """
-        test = partial(volumes.have_failed, self.records, self._run_dir)
+        test = partial(volumes.run_test, self.records, self._run_dir)
         tested = [uuid for uuid, report in guests.items() if _needs_volume_test(report)]
-        lost = {uuid for uuid in tested if guests[uuid].has_lost_guest}
+        lost = {uuid for uuid in tested if guests[uuid].has_lost_guest and not guests[uuid].never_ran}
         results = self._volume_tests.run(
             {each: partial(test, each, must_boot=each in lost - self._intact) for each in tested}
         )
-        self._intact = {uuid for uuid in lost if uuid in self._intact or results[uuid] is False}
-        return [uuid for uuid, failed in results.items() if failed or failed is None]
+        passed = {uuid for uuid, result in results.items() if result and result.works}
+        self._intact = lost & (self._intact | passed)
+        return results
 
     def _own_record(self, uuid: str) -> Ownership:
         """Load a guest's ownership record. A record of another cluster or host is first converted to a stale copy
@@ -1056,16 +1058,25 @@ def _process_of(entry: DaemonEntry) -> HostIdentity:
 
 def _needs_volume_test(guest: GuestReport) -> bool:
     """Return whether to test a guest's volumes here, to decide if another host should run it. That is so if it has no
-    engine here, and either this host is a former owner that still has its domain, or this host is its owner, it has a
+    engine here, and it may be relinquished to or by this host. It is also so if this host is its owner, it has a
     standby, and it is unexpectedly down or its output is blocked.
     """
     if guest.stored is None or guest.engine:
         return False
-    if not guest.stored.is_owner:  # it may be relinquished
-        return guest.domain in (DomainState.RUNNING, DomainState.PAUSED)
+    if not guest.stored.is_owner:
+        is_previous = guest.stored.record.previous == guest.stored.host
+        return is_previous or guest.domain in (DomainState.RUNNING, DomainState.PAUSED)
+    if guest.never_ran:  # the test opens a raw file for writing, so a concurrent start could find it in use
+        return guest.replica is None or guest.replica.state is ReplicaState.FAILED
     must_boot = guest.domain is DomainState.ABSENT and not guest.stored.record.is_stopped
     has_standby = guest.stored.record.standby is not None
     return has_standby and (must_boot or guest.output_blocked or guest.domain is DomainState.ENDED)
+
+
+def _with_volume_test(guest: GuestReport, result: volumes.VolumeTest | None) -> GuestReport:
+    """Return a guest's report with the result of its volume test; None: the volumes have not responded yet."""
+    works = result is not None and result.works
+    return replace(guest, volumes_work=works, storage_suspect=result is None or not works or result.has_io_error)
 
 
 def _reports_position(domain: DomainState, engine: EngineReport | None) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from checkpointd.daemon import paths
@@ -231,20 +231,28 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
         )
 
 
-def have_failed(records: OwnershipStore, run_dir: Path, uuid: str, *, must_boot: bool = False) -> bool:
-    """Return whether a volume of a guest fails now, or has returned an error to the guest. With `must_boot`, a volume
-    that the start gate would refuse counts too. Blocks while the storage hangs. A test that cannot run is no failure.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VolumeTest:
+    """The result of testing a guest's volumes on this host."""
+
+    works: bool  # no volume fails now
+    has_io_error: bool  # a volume has returned an error to the guest
+
+
+def run_test(records: OwnershipStore, run_dir: Path, uuid: str, *, must_boot: bool = False) -> VolumeTest:
+    """Test a guest's volumes. With `must_boot`, a volume that the start gate would refuse fails too. Blocks while the
+    storage hangs. A test that cannot run is no failure.
     """
     from checkpointd.devices.block.capture.nbd_server import NbdServer  # late, because an idle agent needs neither
     from checkpointd.devices.block.tracking.storage_probe import StorageProbe
 
+    works, has_io_error = True, False
     with suppress(OSError, StateError):
         record = records.load(uuid)
         used = {each.disk: Path(each.path) for each in record.volumes if each.content is VolumeContent.GUEST}
-        has_error = NbdServer(run_dir, uuid).has_io_error()
-        if has_error or any(StorageProbe(str(each), each).test() for each in used.values()):
-            return True
-        found = (start_gate.inspected(records, record, each) for each in start_gate.probe_paths(used))
-        if must_boot and not record.is_accepted:
-            return any(start_rules.integrity_of(record, each) is not Integrity.INTACT for each in found)
-    return False
+        has_io_error = NbdServer(run_dir, uuid).has_io_error()
+        works = not any(StorageProbe(str(each), each).test() for each in used.values())
+        if works and must_boot and not record.is_accepted:
+            found = (start_gate.inspected(records, record, each) for each in start_gate.probe_paths(used))
+            works = all(start_rules.integrity_of(record, each) is Integrity.INTACT for each in found)
+    return VolumeTest(works=works, has_io_error=has_io_error)

@@ -50,6 +50,11 @@ REPLICA_KEPT: Final = Problem(
 AWAITING_FAILOVER: Final = Problem(
     "awaiting-failover", "The guest does not run on its owner. It is not booted yet, because its standby may take over."
 )
+START_BLOCKED: Final = Problem(
+    "promotion-failed",
+    "The guest's start hangs on its new owner, or that host's storage has failed. No other host can take it back yet.",
+    "Repair that storage, or start the former owner with working volumes.",
+)
 SYNC_QUEUED: Final = Problem("sync-queued", "The guest waits until other guests' standbys are prepared.")
 PAUSED: Final = Problem(
     "guest-paused", "The guest was paused by an operator, so it is not protected.", "Run `xl unpause` on its host."

@@ -54,7 +54,7 @@ HUNG_LIMIT: Final = 10 * SECOND
 PROCESS_LIMIT: Final = 60 * SECOND
 # For a guest without its device model to be handed over. That includes the primary's longest delay before a retry.
 YIELD_LIMIT: Final = 90 * SECOND
-# For an owner's storage to recover, before the guest boots on its standby. Hung storage has failed after half of this.
+# For an owner's storage to recover, before the guest boots on another host. Hung storage has failed after half of this.
 STORAGE_LIMIT: Final = 30 * SECOND
 SHUTDOWN_LIMIT: Final = 600 * SECOND  # for a guest to power off; systemd allows each of its services 90 s
 SHUTDOWN_REPEAT: Final = 30 * SECOND  # between two requests for that; a guest that is booting may miss one
@@ -85,6 +85,7 @@ class _TermMemory:
     unfit: bool = False  # by the engine's last reply, this host may be unable to run the guest
     engine_starts: int = 0
     promotion_cancelled: bool = False
+    blocked_until: int = 0  # PEER_GRACE after the start of a promoted guest was last blocked; 0: it never was
     next_shutdown_request: int = 0
     failed_boot: tuple[GuestSpec, Problem] | None = None  # a failed boot with a new definition, until it is cancelled
     override: TermRecord | None = None  # a forced term that is to be published, even if its host becomes unreachable
@@ -648,22 +649,33 @@ class _GuestStep:
     def _complete_promotion(self) -> a.Action | None:
         """Return the next action after this host's claim has won: promote the replica, and wait for the guest to start.
         If it cannot start, relinquish it to a former owner that has its memory or newer disks, or else boot it here.
+        If the start is blocked, a boot would be too. Then relinquish the guest if possible, and otherwise wait.
         """
-        local, previous = self.local, self.record.previous
+        local, previous, in_term = self.local, self.record.previous, self.in_term
         state = local.replica.state if local.replica else None
         former = self._report_of(previous) if previous and previous in self.view.cluster.hosts else NO_REPORT
         awaits_former = former is None and not self._has_lasted_with_quorum("former owner unreachable", PEER_GRACE)
+        has_domain = former is not None and former.domain in (DomainState.RUNNING, DomainState.PAUSED)
         if state is ReplicaState.CLAIMED:
             return a.Promote(self.uuid, self.record)
-        if state not in (None, ReplicaState.FAILED):
+        if is_blocked := self._is_start_blocked(loses_memory=not has_domain):
+            in_term.blocked_until = self.now + PEER_GRACE
+        if state not in (None, ReplicaState.FAILED) and not (state is ReplicaState.PROMOTING and is_blocked):
             return None
         if self.obstacle or awaits_former:
             return self._blocked(self.obstacle)  # the secondary keeps trying meanwhile
         if local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
             return self._compare_and_swap(self.view.host, None, Cause.BOOT)
-        if not self.in_term.promotion_cancelled:
+        is_blocked |= in_term.promotion_cancelled and in_term.blocked_until > 0  # the evidence ends with the replica
+        is_returned = is_blocked and former is not None and self._can_take_back(former)
+        if not is_returned and self._is_before(in_term.blocked_until):  # after a repair, the secondary retries first
+            return self._blocked(problems.START_BLOCKED)
+        if not is_returned and local.volumes_work is False:
+            return None  # in the term of a boot, the guest could no longer be relinquished
+        if not in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
-        has_domain = former is not None and former.domain in (DomainState.RUNNING, DomainState.PAUSED)
+        if previous and is_returned:
+            return self._compare_and_swap(previous, None, Cause.RELINQUISH)
         if former and has_domain and local.pending_boots:  # the claim may be due to that host's storage
             if former.engine and not self._has_lasted("former owner has an engine", PROCESS_LIMIT):
                 return None  # its agent tests the volumes next
@@ -675,6 +687,26 @@ class _GuestStep:
                 return None
             return self._compare_and_swap(previous, None, Cause.RELINQUISH)
         return self._compare_and_swap(self.view.host, None, Cause.BOOT)
+
+    def _is_start_blocked(self, *, loses_memory: bool) -> bool:
+        """Return whether the start of a promoted guest hangs, or this host's storage has failed. The limits are those
+        of a pair. `loses_memory`: the replica is the only copy of the guest's memory, so a slow start gets more time.
+        """
+        replica, works = self.local.replica, self.local.volumes_work
+        is_promoting = replica is not None and replica.state is ReplicaState.PROMOTING
+        hangs = is_promoting and self._has_lasted("promoting", FAILOVER_LIMIT if loses_memory else PROCESS_LIMIT)
+        # The secondary tests only open volumes. This host's own test pauses for each attempt, and the timer must not.
+        has_failed = not works and self._has_lasted("volumes fail", STORAGE_LIMIT) and works is False
+        return hangs or has_failed or (replica is not None and replica.fitness.storage.failed)
+
+    def _can_take_back(self, former: GuestReport) -> bool:
+        """Return whether the former owner has working volumes with every confirmed write, by a report from after the
+        claim. Nothing else justifies outdating the copy here, whose storage may recover.
+        """
+        if not (former.volumes_work and former.stored and former.stored.record == self.record) or former.restored:
+            return False
+        is_same = former.base_generation == self.local.base_generation != ""  # otherwise one host was rolled back
+        return is_same or is_ahead(former.position, self.local.pending_boots)
 
     def _is_starting_replica(self) -> bool:
         """Return whether this host's secondary may still be promoting the guest's replica. The ownership record does
@@ -765,7 +797,9 @@ class _GuestStep:
         if report is None or (report.replica and report.replica.state is ReplicaState.UNRESPONSIVE):
             return not self._has_lasted("standby unreachable", PEER_GRACE)
         if _has_replica(report):
-            is_unfit = self.local.has_lost_guest and report.replica is not None and report.replica.fitness.failure
+            replica = report.replica
+            is_awaited = self.local.has_lost_guest or (replica and replica.state is ReplicaState.CLAIMING)
+            is_unfit = is_awaited and replica is not None and replica.fitness.failure
             cannot_claim = is_unfit and self._has_lasted("standby is unfit", PROCESS_LIMIT)
             return not (self._has_lasted("standby has a replica", FAILOVER_LIMIT) or cannot_claim)
         if not (report.up_to_date and self.local.has_lost_guest):

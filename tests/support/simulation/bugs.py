@@ -342,6 +342,10 @@ def remove_the_standby_when_the_engine_dies(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Step, "_start_engine", start_engine)
 
 
+def keep_a_guest_whose_start_is_blocked(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Step, "_can_take_back", lambda *_: False)
+
+
 def trust_an_unsynced_intent(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(host.Store, "sync", lambda _: None)
 

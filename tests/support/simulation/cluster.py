@@ -13,7 +13,9 @@ from checkpointd.cluster.local.resource_manager import (
     _needs_volume_test,
     _reports_position,
     _with_evidence,
+    _with_volume_test,
 )
+from checkpointd.cluster.local.volumes import VolumeTest
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
@@ -55,6 +57,7 @@ from tests.support.simulation.world import STABLE, World
 
 LATE_WRITES = 17.0  # s until a shutdown is recorded in etcd, after the longest delay that a schedule injects
 SHUTDOWN_TAKES = 0.5  # s for which a guest still writes after the request
+TAKEOVER_BEGINS = 20.0  # s after a fault, at the latest; hung storage has failed after 15 s
 UNBOOTABLE = "unbootable"  # a setting with which the toolstack fails
 ENGINE_STATES = {PrimaryState.PROTECTED: EngineState.PROTECTED, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
 
@@ -127,6 +130,8 @@ class Cluster(World):
                 etcd.delay = float(seconds)
             case ["switchover-to", name]:
                 etcd.edit_spec(move_to=host(name).id)
+            case ["until-standby-is", state]:  # other faults may prevent the takeover
+                self.run(TAKEOVER_BEGINS, lambda: any(each.replica_state == state for each in self.hosts))
             case ["reload", name]:
                 etcd.edit_spec(options={"policy": name})
             case ["drain", name]:
@@ -362,6 +367,7 @@ class ClusterHost(Host):
             position=self.probe.evidence.position if _reports_position(state, engine) else None,
             boots_from_disks=boots_from_disks(record.generations),
             pending_boots=record.pending_boots,
+            base_generation=record.base_generation,
             split_brain=record.conflict,
             has_volumes=bool(record.volumes),
             volumes={"xvda": VolumeReport(allocated=0)} if record.volumes else {},  # maintenance.py has the sizes
@@ -375,9 +381,10 @@ class ClusterHost(Host):
             copy=self.verify_copy() if record.is_stopped and state is DomainState.ABSENT else None,
             learner=self.learner.report if self.learner else None,
         )
-        is_modified = domain is None and self.copy_state is CopyState.MODIFIED
-        if (self.storage != "works" or is_modified or (domain and domain.damaged)) and _needs_volume_test(guest):
-            guest = replace(guest, storage_suspect=True)
+        is_modified = domain is None and self.copy_state is CopyState.MODIFIED and not record.never_ran
+        if _needs_volume_test(guest):
+            works, has_io_error = self.storage == "works" and not is_modified, domain is not None and domain.damaged
+            guest = _with_volume_test(guest, VolumeTest(works=works, has_io_error=has_io_error))
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
             secondary_ready=ready,

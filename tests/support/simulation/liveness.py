@@ -44,6 +44,8 @@ BEGINNINGS = ("storage a hangs; wait 5; storage a works; recover", "storage b sl
 _SITE_FAILURE = "cut {running} - all replication; wait {instant}; power-off a; power-off b; {third}; reconnect a - all"
 _RETURN = "reconnect b - all; power-on {host}; wait {seconds}"
 _OWNER_RETURNS = "wait 5; power-on {running}"
+_STANDBY_FAILS = "until-standby-is {step}; storage {standby} {storage}"
+_STEPS = ("claiming", "claimed", "promoting")  # the secondary's states in a takeover
 SHARED = (
     Fault(5, "power-off {host}", "power-on {host}"),
     Fault(6, f"{_SITE_FAILURE}; {_RETURN}", "power-on a; power-on b"),
@@ -111,6 +113,13 @@ FAULTS = {
             "quorum lost; power-off a; power-off b; power-off c; power-on {host}; wait 3; force-standalone {host}; "
             "force-failover {host}; wait {seconds}; quorum regained",
         ),
+        # The standby's takeover fails or hangs.
+        Fault(2, f"power-off {{running}}; toolstack {{standby}} fails; {_OWNER_RETURNS}", "toolstack {standby} works"),
+        Fault(1, "toolstack {standby} fails; switchover-to {standby}", "toolstack {standby} works"),
+        Fault(4, f"power-off {{running}}; {_STANDBY_FAILS}; {_OWNER_RETURNS}", "storage {standby} works"),
+        Fault(3, f"switchover-to {{standby}}; {_STANDBY_FAILS}", "storage {standby} works"),
+        Fault(2, f"uplink {{running}} down; {_STANDBY_FAILS}", "uplink {running} up"),
+        Fault(2, f"storage {{running}} {{storage}}; {_STANDBY_FAILS}", "storage {host} works"),
     ),
 }
 
@@ -132,6 +141,7 @@ def explore(mode: str, seed: int) -> tuple[World, str]:
                 "standby": max(world.hosts, key=lambda host: host.promotable_replica() is not None),
                 "storage": rng.choice(("fails", "hangs")),
                 "moment": rng.uniform(0, 0.3) if isinstance(world, Pair) else 0,  # a switchover takes about as long
+                "step": rng.choice(_STEPS) if isinstance(world, Cluster) else "",
                 "third": "power-off c" if isinstance(world, Cluster) else "wait 0",
             }
             apply_all(world, fault.commands.format_map(fields))
@@ -163,6 +173,7 @@ class LivenessOracle:
         self._secondaries: dict[Host, object] = {}  # the processes at that sample
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
         self._left_behind: set[Host] = set()  # another has run the guest with open output since they were standbys
+        self._cannot_start: dict[Host, str | None] = {}  # see _must_return(); the values are the former owners' IDs
         self._sample()
 
     def check(self) -> str:
@@ -265,9 +276,16 @@ class LivenessOracle:
         own = set(host.record.generations)
         if host.world.oracles.overridden and own and own.isdisjoint(owner.record.generations):
             return Excuse.OVERRIDDEN
-        if not self._can_receive(host):
+        if not (self._can_receive(host) or self._must_return(owner, host)):
             return Excuse.OUTDATED
         return Excuse.DAMAGED if self._must_keep_standby(owner) else None
+
+    def _must_return(self, owner: ClusterHost, former: ClusterHost) -> bool:
+        """Return whether `owner` has lost its storage before it could start the guest that it has taken from `former`,
+        and is able to relinquish it.
+        """
+        is_able = owner.powered and owner.store.condition == "works" and _has_arbiter(owner)
+        return is_able and former in owner.reachable_agents() and self._cannot_start.get(owner) == former.id
 
     def _needs_arbiter(self, host: Host) -> bool:
         """Return False if a host runs the guest as its owner, and has no standby or one that can acknowledge."""
@@ -338,6 +356,11 @@ class LivenessOracle:
             self._ended_ns = world.now
         elif world.guest_ended_ns is not None:  # a reboot can begin and end between two samples
             self._ended_ns = max(self._ended_ns, world.guest_ended_ns)
+        for host in world.hosts:
+            if host.storage == "works":
+                self._cannot_start.pop(host, None)
+            elif world.now - host.storage_since_ns >= DETECTION_NS and host.store.durable.never_ran:
+                self._cannot_start[host] = host.store.durable.previous
         standbys = [host for host in world.hosts if host.promotable_replica() is not None]
         for host in self._standbys:
             has_taken_over = host.store.durable.is_owner or host.store.durable.has_claim

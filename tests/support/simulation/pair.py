@@ -25,7 +25,7 @@ from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.colo import ColoMode
-from tests.support.simulation.event_loop import SECOND, TICK, Thread
+from tests.support.simulation.event_loop import SECOND, Thread
 from tests.support.simulation.fence import SWITCHING, PowerSwitch
 from tests.support.simulation.host import NAME, UUID, Domain, Host
 from tests.support.simulation.oracles import Data
@@ -300,11 +300,6 @@ class PairSecondary(secondary.Secondary):
                 self._fence_cancelled = True
             case _:
                 super().execute(step)
-
-    def _promote(self, term: int) -> Iterator[float]:
-        while self.host.storage == "hangs":
-            yield TICK
-        yield from super()._promote(term)
 
     def _fence(self, attempt: int, term: int, epoch: int) -> Iterator[float]:
         """As Fencer.fence(), which would block."""

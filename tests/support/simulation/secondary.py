@@ -387,6 +387,8 @@ class Secondary(Process):
             self.host.disk, self.host.journal_epoch = self._memory, self._epoch
 
     def _promote(self, term: int) -> Iterator[float]:
+        while self.host.storage == "hangs":
+            yield TICK
         if seconds := self._vm.domain_wait:
             yield seconds
         self.post(self._start_guest(term))

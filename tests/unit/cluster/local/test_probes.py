@@ -19,6 +19,7 @@ def test_late_query_is_neither_repeated_nor_awaited_and_its_result_is_used_once(
 
     probes: Probes[str, int] = Probes(0, arrived.set)
     assert probes.run({"slow": slow}) == {"slow": None}
+    assert probes.run({}) == {}
     probes._timeout = 10 * TIMEOUT  # waiting for `slow` again would return its result
     assert probes.run({"slow": slow, "fast": lambda: 7, "failing": lambda: None}) == {
         "slow": None,

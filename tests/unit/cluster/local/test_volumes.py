@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -273,14 +274,15 @@ def test_other_device_is_not_created(path: str) -> None:
         allocation.create(Path(path), SIZE)
 
 
-def test_volumes_have_failed_after_an_error_of_the_guest_or_of_the_probe(standby: Standby, tmp_path: Path) -> None:
+def test_volume_test_reports_errors_of_the_guest_and_of_the_probe(standby: Standby, tmp_path: Path) -> None:
     standby.provide()
     standby.label(VolumeContent.GUEST, VolumeContent.GUEST, copy=Copy.CURRENT)
-    assert not volumes.have_failed(standby.records, tmp_path, UUID)
+    test = partial(volumes.run_test, standby.records, tmp_path, UUID)
+    assert test() == volumes.VolumeTest(works=True, has_io_error=False)
     with WriteLogClient(NbdServer(tmp_path, UUID, Mock(find=lambda _: {})), standby.info.disks) as client:
         client.write_log.mark_failed(1)
-        assert volumes.have_failed(standby.records, tmp_path, UUID)
+        assert test() == volumes.VolumeTest(works=True, has_io_error=True)
         client.write_log.clear_failed()
-    assert not volumes.have_failed(standby.records, tmp_path, UUID)
+    assert not test().has_io_error
     os.truncate(standby.b, 0)
-    assert volumes.have_failed(standby.records, tmp_path, UUID)
+    assert test() == volumes.VolumeTest(works=False, has_io_error=False)
