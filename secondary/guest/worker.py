@@ -525,8 +525,10 @@ class ReplicaWorker:
             self.free()  # its epoch is older than the volumes
             if permitted:
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
-                # The start gate refuses a guest that can still be relinquished.
-                self.failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
+                # The start gate stores FINISHED, so a boot that fails before it leaves the guest to be relinquished.
+                # But it refuses such a guest in a cluster, and would admit one without disks after a relinquish.
+                if self.failover_log.records.load(self._uuid).awaits_etcd or not info.disks:
+                    self.failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
                 failpoints.point("secondary.before-boot")
                 return GuestStarted(self._restorer.boot(info), booted=True)
         except (CheckpointdError, OSError) as error:

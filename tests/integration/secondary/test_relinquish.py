@@ -12,23 +12,18 @@ from unittest.mock import patch
 import pytest
 
 from checkpointd.devices.block import io_stall
-from checkpointd.ha import start_gate
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.machine import SecondaryState, takeover
-from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
-from checkpointd.wire import one_shot_client
-from checkpointd.wire.sockets import Endpoint
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.processes import until
-from tests.support.rigs.secondary import INFO, LIMIT_S, ScriptedEngine, SecondaryLab, hanging, lab_in
+from tests.support.rigs.secondary import BOOT_REQUEST, INFO, ScriptedEngine, SecondaryLab, ask_to_boot, hanging, lab_in
 
 SIZE = 1 << 20
 DATA = b"x" * 512
-REQUEST = m.StartRequest(INFO.uuid, ("first",), adopted_term=1, content={}, machine="next boot")
 # A step of the claim, and the last one of the start that needs the volumes.
 STEPS = ("sync_for_failover", "hand_over")
 
@@ -53,18 +48,6 @@ def engine(lab: SecondaryLab) -> ScriptedEngine:
     return engine
 
 
-def ask(lab: SecondaryLab, request: m.StartRequest = REQUEST) -> Problem | None:
-    """Query the secondary as the former owner's start gate does, and return the objection."""
-    endpoint = Endpoint("127.0.0.1", lab.primary_keys.trusted()["beta"], *lab.secondary.ports)
-    with one_shot_client.connect(lab.context, endpoint, lab.primary_keys.own(), LIMIT_S) as connection:
-        reply = connection.request(request, m.StartReply, LIMIT_S)
-        if reply.extents:
-            disks = {"xvda": lab.directory / "owner"}
-            content = start_gate.read_content(lab.secondary.records, INFO.uuid, disks, {}, reply.extents)
-            reply = connection.request(replace(request, content=content), m.StartReply, LIMIT_S)
-    return reply.objection
-
-
 def await_jobs(lab: SecondaryLab) -> None:
     lab.secondary.service._guests.drivers[INFO.uuid]._jobs.replica.wait()
     lab.secondary.settle()
@@ -80,24 +63,24 @@ def failed(lab: SecondaryLab, engine: ScriptedEngine) -> None:
 
 @pytest.mark.usefixtures("failed")
 def test_owner_boots_after_a_failed_start_once_the_relinquish_is_synced(lab: SecondaryLab) -> None:
-    objection = ask(lab)
+    objection = ask_to_boot(lab)
     assert objection is not None
     assert objection.code == RefusalCode.REPLICA
-    until(lambda: ask(lab) is None, "the consent")
+    until(lambda: ask_to_boot(lab) is None, "the consent")
     await_jobs(lab)
     record = lab.secondary.records.load(INFO.uuid)
     assert record.has_not_taken_over(1)
-    assert record.generations == REQUEST.generations
+    assert record.generations == BOOT_REQUEST.generations
     with patch("checkpointd.ha.store.fsync_directory", side_effect=OSError(errno.EIO, "Input/output error")):
-        assert ask(lab) is not None
+        assert ask_to_boot(lab) is not None
     lab.restart_secondary()
-    assert ask(lab) is None
+    assert ask_to_boot(lab) is None
 
 
 @pytest.mark.usefixtures("failed")
 @pytest.mark.parametrize("change", [{"machine": ""}, {"generations": ()}, {"generations": ("another",)}], ids=repr)
 def test_failed_start_is_not_relinquished_to_a_mere_query_or_another_copy(lab: SecondaryLab, change: Any) -> None:
-    assert ask(lab, replace(REQUEST, **change)) is not None
+    assert ask_to_boot(lab, replace(BOOT_REQUEST, **change)) is not None
     machine = lab.secondary.service._guests.drivers[INFO.uuid].machine
     assert (machine.takeover.boot_request_ns, machine.takeover.next_cancel_ns, machine.has_claimed) == (None, 0, True)
 
@@ -105,26 +88,28 @@ def test_failed_start_is_not_relinquished_to_a_mere_query_or_another_copy(lab: S
 @pytest.mark.usefixtures("failed")
 def test_failed_start_is_not_relinquished_to_an_owner_whose_volume_is_unreadable(lab: SecondaryLab) -> None:
     (lab.directory / "owner").unlink()
-    assert ask(lab) is not None
+    assert ask_to_boot(lab) is not None
     machine = lab.secondary.service._guests.drivers[INFO.uuid].machine
     assert (machine.takeover.boot_request_ns, machine.takeover.next_cancel_ns, machine.has_claimed) == (None, 0, True)
 
 
 @pytest.mark.usefixtures("failed")
 def test_owner_boots_after_a_relinquish_and_a_restart_although_the_volume_here_is_unreadable(lab: SecondaryLab) -> None:
-    until(lambda: ask(lab) is None, "the consent")
+    until(lambda: ask_to_boot(lab) is None, "the consent")
     await_jobs(lab)
     lab.restart_secondary()
     (lab.directory / "xvda").unlink()
-    assert ask(lab) is None
-    assert ask(lab, replace(REQUEST, generations=("another",))) is not None
+    assert ask_to_boot(lab) is None
+    assert ask_to_boot(lab, replace(BOOT_REQUEST, generations=("another",))) is not None
 
 
 @pytest.mark.usefixtures("failed")
 def test_unreadable_volume_here_does_not_hide_writes_missing_on_the_owner(lab: SecondaryLab) -> None:
-    lab.secondary.records.update(INFO.uuid, lambda record: replace(record, not_contained_in=REQUEST.generations[-1]))
+    lab.secondary.records.update(
+        INFO.uuid, lambda record: replace(record, not_contained_in=BOOT_REQUEST.generations[-1])
+    )
     with patch.object(OverwriteCheck, "probe", side_effect=OSError(errno.EIO, "Input/output error")):
-        assert ask(lab) is not None
+        assert ask_to_boot(lab) is not None
     machine = lab.secondary.service._guests.drivers[INFO.uuid].machine
     assert (machine.takeover.boot_request_ns, machine.takeover.next_cancel_ns, machine.has_claimed) == (None, 0, True)
 
@@ -136,11 +121,11 @@ def test_owner_boots_while_storage_hangs_and_the_late_start_runs_nothing(
     with hanging(GuestDisks, step) as entered, hanging(OverwriteCheck, "probe_for_boot") as probed:
         engine.close()
         lab.secondary.expire_until(entered.is_set, "the hang")
-        lab.engine(8, resume=True).control.send(REQUEST)  # it gets no reply
+        lab.engine(8, resume=True).control.send(BOOT_REQUEST)  # it gets no reply
         until(probed.is_set, "the probe")
         monkeypatch.setattr(io_stall, "LIMIT", 0)
         monkeypatch.setattr(takeover, "BOOT_ATTEMPT_LIMIT_NS", 0)
-        until(lambda: ask(lab) is None, "the consent")
+        until(lambda: ask_to_boot(lab) is None, "the consent")
         monkeypatch.undo()
     await_jobs(lab)
     assert lab.secondary.hypervisor.started == []

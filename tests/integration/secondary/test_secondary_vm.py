@@ -16,17 +16,19 @@ from checkpointd.admin import daemons, ownership_commands
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import Datagram, Packet
+from checkpointd.ha import start_gate
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import FailoverRecord
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, NoCompleteCheckpointError, ReplicaView
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.secondary.disk import files
-from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine import SecondaryState, takeover
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
-from checkpointd.util.errors import HypervisorError
+from checkpointd.util.errors import HypervisorError, OwnershipError
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Header, Kind, OutputAck
 from checkpointd.wire.sockets import Endpoint
@@ -36,7 +38,7 @@ from tests.support.fakes.xl_guest import STATIC
 from tests.support.harness.files import find_files
 from tests.support.harness.processes import until
 from tests.support.rigs.bulk import BlockingLink
-from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
+from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, ask_to_boot, lab_in
 
 pytestmark = pytest.mark.slow
 
@@ -435,6 +437,36 @@ def test_vm_ending_after_merge_never_starts_checkpoint(pair: Pair, monkeypatch: 
     assert status["reason"]["code"] == "failover-epoch-lost"
     assert (status["can_force"], status["committed_epoch"]) == (False, None)
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
+
+
+@pytest.mark.parametrize("admitted", [False, True])
+def test_failed_boot_is_relinquished_unless_the_start_gate_has_admitted_it(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, admitted: bool
+) -> None:
+    """The former owner's volume differs from the VM's, because the two VMs need only have the same output."""
+    records = pair.secondary.records
+
+    def admit() -> None:
+        start_gate.admit(records, INFO.uuid, INFO.name, "new domain", {"xvda": pair.lab.directory / "xvda"})
+
+    def boot(*_: object) -> None:
+        if admitted:
+            admit()
+        fail()
+
+    monkeypatch.setattr(EmbeddedRestorer, "boot", boot)
+    monkeypatch.setattr(takeover, "BOOT_GRACE_NS", 0)
+    (pair.lab.directory / "owner").write_bytes(b"Confirmed".ljust(SIZE, b"\0"))
+    pair.ack_output()
+    pair.vm.before["promote"] = pair.vm.crash
+    pair.fail_over(SecondaryState.FAILED)
+    assert records.load(INFO.uuid).never_ran != admitted
+    if admitted:
+        assert getattr(ask_to_boot(pair.lab), "code", None) == RefusalCode.STALE
+    else:
+        until(lambda: ask_to_boot(pair.lab) is None, "the consent")
+        with pytest.raises(OwnershipError, match="owns"):  # a boot that has hung continues
+            admit()
 
 
 def test_restart_during_promotion_of_vm_does_not_start_image(pair: Pair) -> None:

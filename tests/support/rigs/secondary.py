@@ -19,6 +19,7 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
+from checkpointd.ha import start_gate
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
@@ -35,6 +36,7 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
+from checkpointd.wire import one_shot_client
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
@@ -54,6 +56,7 @@ LIMIT_S = 60.0  # for any wait
 NR_PFNS = 1024
 HOST = HostIdentity("boot", 1, 1)
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", NR_PFNS, NR_PFNS, "fake", HOST)
+BOOT_REQUEST = m.StartRequest(INFO.uuid, ("first",), adopted_term=1, content={}, machine="next boot")
 OTHER = replace(INFO, uuid="22345678-1234-4234-8234-123456789abc", domid=5)
 TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 8)
 SEED = bytes(range(32))
@@ -269,6 +272,20 @@ def hanging(owner: object, method: str) -> Iterator[threading.Event]:
             yield entered
         finally:
             resume.set()
+
+
+def ask_to_boot(lab: SecondaryLab, request: m.StartRequest = BOOT_REQUEST) -> Problem | None:
+    """Query the secondary as the former owner's start gate does, and return the objection. That host's volume is the
+    file `owner`.
+    """
+    endpoint = Endpoint("127.0.0.1", lab.primary_keys.trusted()["beta"], *lab.secondary.ports)
+    with one_shot_client.connect(lab.context, endpoint, lab.primary_keys.own(), LIMIT_S) as connection:
+        reply = connection.request(request, m.StartReply, LIMIT_S)
+        if reply.extents:
+            disks = {"xvda": lab.directory / "owner"}
+            content = start_gate.read_content(lab.secondary.records, INFO.uuid, disks, {}, reply.extents)
+            reply = connection.request(replace(request, content=content), m.StartReply, LIMIT_S)
+    return reply.objection
 
 
 class ScriptedEngine:
