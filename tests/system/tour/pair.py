@@ -16,7 +16,7 @@ from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel, until
 from tests.system.tour import procedures
 from tests.system.tour.installation import FILE, PVH, UUID, VOLUME, boot
-from tests.system.tour.procedures import fail_over
+from tests.system.tour.procedures import cut_power_after_output_ack, fail_over
 from tests.system.tour.virtio import without
 
 PRIMARY = f"checkpointd-primary@{UUID}"
@@ -139,6 +139,21 @@ def pair_owner_reboots(site: Site) -> None:
     site.a.power_on()
     site.a.run(f"xl create {FILE}", "is not started", code=None)
     site.served_by(site.b)
+
+
+@step(after=pair_protect)
+def pair_both_vms_lost(site: Site) -> None:
+    """In COLO mode, the secondary VM is lost after the owner. The guest boots on the standby with every commit."""
+    a, b, fence = site.a, site.b, "/usr/local/sbin/lab-fence"
+    a.write("/etc/checkpointd.toml", CONFIGURATION.format(host=a, peer=b) + 'mode = "colo"\ninterval = "500ms"\n')
+    with a.logs("The mode in effect is colo"):
+        a.run(f"systemctl reload {PRIMARY}")
+    b.run(f"mv {fence} {fence}.real; ln -s /bin/false {fence}")  # so that the failover waits
+    with b.logs("not fenced"):
+        cut_power_after_output_ack(site)
+    with b.logs("Booting the guest from its disks"):
+        b.run(f"xl destroy web--secondary-vm || true; mv {fence}.real {fence}")
+        site.served_by(b, booted=True)
 
 
 @step(after=pair_prepare)

@@ -172,3 +172,22 @@ def soak(site: Site) -> None:
     grown = {key: after[key] - old for key, old in before.items() if after[key] - old > GROWTH_MAX.get(key[1], 0)}
     assert not grown, grown
     site.notes.append(f"{SOAK} checkpoints")
+
+
+def wait_output_acked(site: Site) -> None:
+    """Wait until the client has a confirmation that is in no checkpoint."""
+    until(lambda: site.client.wait(1, 60) and metric(site.b, "secondary_vm_output_acked"), "an output ack")
+
+
+def cut_power_after_output_ack(site: Site) -> None:
+    """The owner is stopped during the check, so that no checkpoint follows. That takes less than a peer timeout."""
+
+    def stop_owner() -> bool:
+        wait_output_acked(site)
+        site.a.machine.monitor("stop")
+        if not (is_acked := bool(metric(site.b, "secondary_vm_output_acked"))):
+            site.a.machine.monitor("cont")
+        return is_acked
+
+    until(stop_owner, "an output ack without a later checkpoint")
+    site.a.machine.pull_plug()

@@ -24,7 +24,7 @@ from tests.system.tour.installation import (
     install_package,
     join,
 )
-from tests.system.tour.procedures import fail_over, metric, reconfigure
+from tests.system.tour.procedures import cut_power_after_output_ack, fail_over, metric, reconfigure, wait_output_acked
 
 THIN, LARGE = "/dev/vg/web-data", "/srv/xen/web/large.img"
 LAST_MIB = (2 << 20) - 1  # of LARGE, which has 2 TiB
@@ -487,25 +487,6 @@ def removed_disk(site: Site) -> None:
 
 
 # -- docs/guide/colo.md ----------------------------------------------------------------------------------------------
-
-
-def wait_output_acked(site: Site) -> None:
-    """Wait until the client has a confirmation that is in no checkpoint."""
-    until(lambda: site.client.wait(1, 60) and metric(site.b, "secondary_vm_output_acked"), "an output ack")
-
-
-def cut_power_after_output_ack(site: Site) -> None:
-    """The owner is stopped during the check, so that no checkpoint follows. That takes less than a peer timeout."""
-
-    def stop_owner() -> bool:
-        wait_output_acked(site)
-        site.a.machine.monitor("stop")
-        if not (is_acked := bool(metric(site.b, "secondary_vm_output_acked"))):
-            site.a.machine.monitor("cont")
-        return is_acked
-
-    until(stop_owner, "an output ack without a later checkpoint")
-    site.a.machine.pull_plug()
 
 
 @step(after=protect)
