@@ -158,14 +158,16 @@ def relinquish(records: OwnershipStore, record: Ownership) -> StartReply:
     """
 
     def returned(current: Ownership) -> Ownership:
-        if current != record:
+        new = record.adopted(record.relinquish_record())
+        if current not in (record, new):  # each disk of one domain sends a request, and they can overlap
             raise OwnershipError("Its ownership record has just changed.")
-        return current.adopted(current.relinquish_record())
+        return new
 
     try:
         if record.awaits_first_boot:
             records.update(record.uuid, returned)
-        records.sync()
+        else:
+            records.sync()
     except (OwnershipError, StateError) as error:
         text = f"The peer cannot store that it has returned the guest. {error}"
         return StartReply(Problem(RefusalCode.REPLICA, text, "Retry."))
