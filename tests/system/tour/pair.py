@@ -312,11 +312,10 @@ def pair_owner_cannot_boot(site: Site) -> None:
     in_parallel(Host.power_on, a, b)
     b.run(f"until systemctl is-active {SECONDARY}; do sleep 1; done")
     b.run(f"xl create {FILE}", r"checkpointd\s+switchover\s+web", code=None)
-    a.run(f"systemctl disable --now {PRIMARY}; pkill -STOP xenstored")
-    a.checkpointd("switchover web", "is stopped on")
-    a.run("pkill -CONT xenstored")
-    read = f"debugfs -cR 'cat /load' '{VOLUME}?offset={debian.PARTITION}' 2>/dev/null | cksum"
-    b.run(read, a.run(read, f" {256 << 10}$").strip())
+    a.run(f"systemctl disable --now {PRIMARY}")
+    a.run("trap 'pkill -CONT xenstored' EXIT; pkill -STOP xenstored; checkpointd switchover web", "is stopped on")
+    # Not one file: its inode may be only in the file system's journal, which is not replayed before the boot.
+    b.run(f"cksum <{VOLUME}", a.run(f"cksum <{VOLUME}", f" {debian.SIZE}$").strip())
     b.run(f"xl create {FILE}")
     site.served_by(b, booted=True)
     a.run(f"xl create {FILE}", "runs on the peer", code=None)
