@@ -66,17 +66,17 @@ class LearnerSender:
         rate: Callable[[], int | None],
         clock: Clock,
         *,
-        before_end: Callable[[], object] = lambda: None,
+        before_end: Callable[[], object] | None = None,
     ) -> None:
         """Start the copy from `source` to the learner `host`. `rate` returns this host's current --sync-rate.
 
         `before_end` is called on the sender's thread once a stopped guest's disks are copied, before the learner may
-        record them as final. It can raise a CheckpointdError to prevent that.
+        record them as final. It can raise a CheckpointdError to prevent that. No session is retried after that call.
         """
         self._source, self._host, self._keys, self._before_end = source, host, keys, before_end
         self._run_dir, self._rate, self._clock = run_dir, rate, clock
         self._progress = LearnerProgress(host.id, source.record.term, sum(source.info.disks.values()), clock())
-        self._cancel = threading.Event()
+        self._cancel, self._may_retry = threading.Event(), True
         self._thread = threading.Thread(target=self._run, name="learner", daemon=True)
         self._thread.start()
 
@@ -113,6 +113,7 @@ class LearnerSender:
         wake_agent(self._run_dir)
 
     def _on_error(self, text: str, *, temporary: bool) -> None:
+        temporary &= self._may_retry
         message = f"Cannot copy the guest's disks to {self._host.name}. {text}"
         problem = Problem("learner-failed", message, "See `checkpointd runbook learner-failed`.")
         if problem != self.status().problem and not self._cancel.is_set():
@@ -141,7 +142,9 @@ class LearnerSender:
                 rounds = _Rounds(link, disks, queue, self._progress, self._clock, lambda: wake_agent(self._run_dir))
                 rounds.run(accepted.disks.session, accepted.first_epoch, running=source.is_running)
             source.verify()
-            self._before_end()
+            if self._before_end:
+                self._may_retry = False
+                self._before_end()
             link.request(messages.End(EndReason.POWEROFF, disks=True), messages.Invalidated)
 
 

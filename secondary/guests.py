@@ -25,7 +25,7 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.factory import may_become_up_to_date
 from checkpointd.hypervisor.base import PAGE_SIZE, HostIdentity
 from checkpointd.secondary.disk.apply_lag import ApplyLag
-from checkpointd.secondary.disk.replica import FindVolumes, GuestDisks
+from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.drill.results import DrillResults
 from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
 from checkpointd.secondary.guest.fencer import fence_scope
@@ -169,16 +169,14 @@ class GuestTable:
         metrics = self._metrics.domain(record.uuid)
         return GuestDriver(record, self._host, self, worker, metrics, last, name=name)
 
-    def new_disks(self, uuid: str, buffer: ReceiveBuffer, find: FindVolumes | None = None) -> GuestDisks:
-        """Create a guest's GuestDisks, without opening its volumes. `buffer` is the guest's receive buffer account.
-        `find` replaces Hypervisor.volumes().
-        """
+    def new_disks(self, uuid: str, buffer: ReceiveBuffer) -> GuestDisks:
+        """Create a guest's GuestDisks, without opening its volumes. `buffer` is the guest's receive buffer account."""
         return GuestDisks(
             uuid,
             self._records.host_dir,
             self._options.disk_journal,
             buffer.writes,
-            find or self._hypervisor.volumes,
+            self._hypervisor.volumes,
             undo_limit=self._options.disk_undo_log,
             progressed=buffer.parts.progressed,
             apply_lag=ApplyLag(self._apply_lags),

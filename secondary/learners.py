@@ -15,7 +15,6 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Final, TypeAlias
 
 from checkpointd.daemon.agent_wake import wake_agent
@@ -33,8 +32,7 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.record_writer import store_conflict
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.errors import BUG_HINT, CheckpointdError, SplitBrainError, StateError, VolumeError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, SplitBrainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import LEARNER_WINDOW, BytesLike, FrameError, Header, check_digest
@@ -78,12 +76,9 @@ class Learners:
             refused = messages.Refused(hello.session, hello.term, problem.code, str(problem))
             self._host.server.send(peer, refused, session=hello.session, term=hello.term)
         else:
+            disks = self._guests.new_disks(uuid, self._host.buffer.account())
             takes_over = not arbiter_of(record).needs_agent
-            # A pair stores no description of a stopped guest, from which the hypervisor could find its volumes.
-            find = partial(_recorded_volumes, record) if takes_over else None
-            disks = self._guests.new_disks(uuid, self._host.buffer.account(), find)
-            check = OverwriteCheck(self._host.records, self._host.hypervisor, uuid, find)
-            self._sessions[uuid] = _Session(self._host, peer, hello, disks, check, takes_over=takes_over)
+            self._sessions[uuid] = _Session(self._host, peer, hello, disks, takes_over=takes_over)
 
     def _refusal(self, record: Ownership, peer: Peer, hello: messages.LearnerHello) -> Problem | None:
         uuid = hello.info.uuid
@@ -143,31 +138,15 @@ def _is_admitted(record: Ownership, peer: Peer, hello: messages.LearnerHello) ->
     return arbiter_of(record).admits_learner(record, sender, hello.generations)
 
 
-def _recorded_volumes(record: Ownership, info: DomainInfo) -> dict[str, Path]:
-    """Return the volume that `record` lists for each of the guest's disks. Raises VolumeError if one has none."""
-    if missing := info.disks.keys() - record.paths.keys():
-        raise VolumeError(
-            f"That host has never had a copy of the disk '{min(missing)}'. Start the guest, and protect it first."
-        )
-    return {disk: Path(record.paths[disk]) for disk in info.disks}
-
-
 class _Session:
     """Receives one guest's disks on its own thread. The public methods are for the server thread, and never block."""
 
     def __init__(
-        self,
-        host: Host,
-        peer: Peer,
-        hello: messages.LearnerHello,
-        disks: GuestDisks,
-        check: OverwriteCheck,
-        *,
-        takes_over: bool,
+        self, host: Host, peer: Peer, hello: messages.LearnerHello, disks: GuestDisks, *, takes_over: bool
     ) -> None:
         """Start the session's thread. `takes_over`: the session is an offline switchover."""
         self.closed = Future[bool]()
-        self._host, self._peer, self._hello, self._disks, self._check = host, peer, hello, disks, check
+        self._host, self._peer, self._hello, self._disks = host, peer, hello, disks
         self._takes_over = takes_over
         self._takeover_lock = threading.Lock()  # held while the takeover is being stored
         self._term = hello.term  # of the journal's epochs
@@ -289,9 +268,12 @@ class _Session:
         superblock = read_superblock(journal_of(records.host_dir, self._uuid))
         first_epoch = superblock.epoch.number + 1 if superblock else 1
         record = self._admitted(records.load(self._uuid))
-        self._term = max(self._term, record.term)  # the owner of a pair may have missed the term of a relinquish
+        if self._takes_over:
+            # The journal may have epochs of the present term beyond its superblock. Reusing their numbers would lose
+            # the volumes' sync points. The owner may also have missed the term of a relinquish.
+            self._term = max(self._term, record.term) + 1
         hello = replace(self._hello.as_hello(first_epoch), term=self._term, colo=record.colo)
-        check, reply = self._check, messages.ContentReply({})
+        check, reply = OverwriteCheck(records, self._host.hypervisor, self._uuid), messages.ContentReply({})
         while extents := check.begin(hello, self._peer.address, self._disks, reply.content):
             self._reply(messages.ContentRequest(extents))
             if not isinstance(request := self._next(), messages.ContentReply):

@@ -5,30 +5,34 @@ The command itself sends the disks, in a learner session. So it works on a host 
 
 from __future__ import annotations
 
+import logging
+import shlex
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from checkpointd.admin.ownership_overrides import StoredGuest
 from checkpointd.daemon.config import BULK_PORT, CONTROL_PORT
-from checkpointd.daemon.options import BadValueError, endpoint
-from checkpointd.daemon.units import format_size
+from checkpointd.daemon.options import endpoint
+from checkpointd.daemon.units import BadValueError, format_size
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.devices.block import geometry
 from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress, VolumeContent
 from checkpointd.ha.schema import Host
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
-from checkpointd.ha.store import DaemonLock, LockedError, OwnershipStore, has_primary
+from checkpointd.ha.store import DaemonLock, LockedError, OwnershipStore
+from checkpointd.hypervisor.factory import choose_backend
+from checkpointd.primary import learner_sender
 from checkpointd.primary.disk.learner_source import StoppedSource
-from checkpointd.primary.learner_sender import LearnerSender
 from checkpointd.primary.main import client_keys
 from checkpointd.util import failpoints, selector
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
-from checkpointd.util.errors import DomainBusyError, OwnershipError, UsageError, VolumeError, WireError
+from checkpointd.util.errors import DomainBusyError, HypervisorError, OwnershipError, UsageError, VolumeError, WireError
 from checkpointd.util.later_effects import continuing
-from checkpointd.util.proc import is_this_boot
+from checkpointd.util.problem import sentence
+from checkpointd.util.proc import is_this_boot, machine_boot
 from checkpointd.wire.keys import KeyStore
 
 POLL: Final = 0.1  # s between two readings of the copy's progress
@@ -49,11 +53,24 @@ def find(run_dir: Path, state_dir: Path, name: str) -> StoredGuest | None:
         raise UsageError(f"Several guests are named {name} here. Nothing was changed. Give the UUID.")
     # The two sides of an embedded pair can share a state directory.
     guest = max(owned, key=lambda each: each.record.term, default=None)
-    if guest is None or has_primary(state_dir, guest.record.uuid):
-        return None
-    # The toolstack may be what has failed, so it is not queried if the last domain is from before this host's boot.
-    is_rebooted = guest.record.domain != "" and not is_this_boot(guest.record.domain.partition(" ")[0])
-    return guest if is_rebooted or not guest.running(run_dir) else None
+    return None if guest is None or _is_running(guest, run_dir) else guest
+
+
+def _is_running(guest: StoredGuest, run_dir: Path) -> bool:
+    """Return whether the guest has a domain on this host. Raises HypervisorError.
+
+    The toolstack may be what has failed, so it is queried only if the guest may have been started in this boot. A
+    domain that the record does not show keeps its volumes in use, which move() checks.
+    """
+    record = guest.record
+    may_run = is_this_boot(record.domain.partition(" ")[0]) if record.domain else record.promoted
+    try:
+        return may_run and guest.running(run_dir) is not None
+    except HypervisorError as error:
+        raise HypervisorError(
+            f"Cannot verify that {guest.quoted} is stopped, so it is not moved. {sentence(error)} If the toolstack "
+            "cannot be repaired, reboot this host, and repeat this command."
+        ) from error
 
 
 def move(guest: StoredGuest, run_dir: Path, to: str | None, output: Output, deadline: Deadline) -> None:
@@ -75,12 +92,13 @@ def move(guest: StoredGuest, run_dir: Path, to: str | None, output: Output, dead
         record = records.load(guest.record.uuid)
         if record.domain != guest.record.domain:
             raise OwnershipError(f"{name} has just been started. Nothing was changed.")
-        if _has_moved(records, record, peer):
+        if _has_moved(records, replace(record, peer=peer), dry_run=output.dry_run):
             output.line(f"{name} is already stopped on {peer.host}. Nothing was changed.")
             return
         output.plan(f"move the stopped guest {name} to {peer.host}")
         output.changed = True
-        with continuing(f"The disks here are unchanged. Repeat this command, or start {name} here."):
+        remedy = f"The disks here are unchanged. Repeat this command to complete the move, or start {name} here."
+        with continuing(remedy, unless=(OwnershipError,)):
             _send(records, record, peer, run_dir, output, deadline)
     output.line(f"{name} is stopped on {peer.host}. Start it there, for example with `xl create`.")
 
@@ -110,16 +128,35 @@ def _peer_of(guest: StoredGuest, to: str | None) -> PeerAddress:
     return PeerAddress(found.host, found.control_port, found.key.decode(), found.bulk_port, found.fallbacks)
 
 
-def _has_moved(records: OwnershipStore, record: Ownership, peer: PeerAddress) -> bool:
-    """Return whether `peer` has already taken the guest over. Raises OwnershipError or VolumeError if this host's copy
-    may not be sent, as for any reason for which it may not boot.
+def _has_moved(records: OwnershipStore, record: Ownership, *, dry_run: bool) -> bool:
+    """Return whether the peer in `record` has already taken the guest over. Raises OwnershipError or VolumeError if
+    this host's copy may not be sent, as for any reason for which it may not boot.
     """
+    assert record.peer is not None, "the caller has set it"
+    name = shlex.quote(record.display_name)
     _require_unused(record)
-    start = StartAttempt("", start_gate.probe_stopped(records, record))
-    refusal = start_rules.may_offer(record, start) or start_gate.query_peer(records, replace(record, peer=peer), {})
-    if refusal and refusal.code != RefusalCode.MOVED:
-        raise OwnershipError(f"{record.display_name} is not moved. {refusal}")
-    return refusal is not None
+    if refusal := start_rules.may_offer(record, StartAttempt("", start_gate.probe_stopped(records, record))):
+        raise OwnershipError(f"{name} is not moved. {refusal}")
+    refusal = start_gate.query_peer(records, record, {})
+    if refusal and refusal.code == RefusalCode.REPLICA and not dry_run:
+        # As for a boot, so that a standby whose fence has failed gets the proof of this host's reboot. The first query
+        # must not be one for a boot, which would take a moved guest back.
+        refusal = start_gate.query_peer(records, record, {}, machine=machine_boot())
+    if refusal is None or refusal.code == RefusalCode.MOVED:
+        return refusal is not None
+    match refusal.code:  # the start gate's hints are for a boot
+        case RefusalCode.PEER_UNREACHABLE:
+            hint = "Start `checkpointd secondary` there, or restore the connection, and repeat this command."
+        case RefusalCode.PEER_UNKNOWN | RefusalCode.PEER_UNVERIFIED:
+            hint = (
+                f"If the disks here are the current ones, run `checkpointd discard {name}` there, or `checkpointd disk "
+                "assign` for a new volume, and repeat this command."
+            )
+        case RefusalCode.REPLICA:
+            hint = f"It may be resuming the guest now: check `checkpointd status` there first. {refusal.hint}"
+        case _:
+            hint = refusal.hint
+    raise OwnershipError(f"{name} is not moved to {record.peer.host}. {replace(refusal, hint=hint)}")
 
 
 def _require_unused(record: Ownership) -> None:
@@ -131,11 +168,13 @@ def _send(
     records: OwnershipStore, record: Ownership, peer: PeerAddress, run_dir: Path, output: Output, deadline: Deadline
 ) -> None:
     """Run the learner session, and wait until `peer` has taken the guest over."""
+    name = record.display_name
+    changed = f"{name} is not moved, because it was started or changed here meanwhile."
 
     def offered(current: Ownership) -> Ownership:
         # Under the record's lock, which excludes a boot.
         if (current.term, current.generations) != (record.term, record.generations):
-            raise OwnershipError("The guest has just been started here.")
+            raise OwnershipError(changed)
         return current.offered_to(peer)
 
     def offer() -> None:
@@ -143,7 +182,6 @@ def _send(
         records.update(record.uuid, offered)
         failpoints.point("switchover.offered")
 
-    name = record.display_name
     host = Host(
         name=peer.host,
         key=peer.key,
@@ -153,22 +191,29 @@ def _send(
         control_port=peer.port,
         bulk_port=peer.bulk_port,
     )
-    source, keys = StoppedSource(records, record, _describe(record)), KeyStore(records.state_dir / "keys").own()
-    sender = LearnerSender(source, host, keys, run_dir, lambda: None, MONOTONIC, before_end=offer)
+    source = StoppedSource(records, record, _describe(records, record))
+    keys = KeyStore(records.state_dir / "keys").own()
+    learner_sender.log.setLevel(logging.ERROR)  # its warning would repeat this command's error
+    sender = learner_sender.LearnerSender(source, host, keys, run_dir, lambda: None, MONOTONIC, before_end=offer)
     try:
         while not (status := sender.status()).caught_up:
             if status.failed and status.problem:
+                if records.load(record.uuid).generations != record.generations:
+                    raise OwnershipError(changed)
                 raise WireError(status.problem.message)
-            output.progress(f"{name}: Copying the disks; up to {format_size(status.remaining_bytes)} remain.")
-            deadline.sleep(POLL, f"{name} has not moved yet.")
+            copying = f"Copying the disks; up to {format_size(status.remaining_bytes)} remain."
+            output.progress(f"{name}: {f'Retrying. {status.problem.message}' if status.problem else copying}")
+            deadline.sleep(POLL, "The copy is stopped.")
     finally:
         sender.stop()
 
 
-def _describe(record: Ownership) -> DomainInfo:
+def _describe(records: OwnershipStore, record: Ownership) -> DomainInfo:
     """Return a description of a stopped guest that has only its disks. Raises VolumeError."""
+    backend, paths = "xen" if records.namespace is None else "embedded", _volumes_of(record)
     try:
-        sizes = {disk: geometry.measure(path).size for disk, path in _volumes_of(record).items()}
+        sizes = {disk: geometry.measure(path).size for disk, path in paths.items()}
+        config = choose_backend(backend).describe_volumes(paths)
     except OSError as error:
         raise VolumeError(f"Cannot read {error.filename}: {error.strerror}. Check its device.") from error
     return DomainInfo(
@@ -177,7 +222,8 @@ def _describe(record: Ownership) -> DomainInfo:
         name=record.display_name,
         nr_pfns=1,
         ram_pages=0,
-        hypervisor="none",
+        hypervisor=backend,
         host=HostIdentity("", 0, 0),
+        config=config,
         disks=sizes,
     )

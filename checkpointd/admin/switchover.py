@@ -87,7 +87,9 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
     if (membership := _cluster_of(run_dir, state_dir, guest)) is None:
         if to is not None and _is_owned_by(run_dir, state_dir, guest, to):
             output.line(f"{guest} is already on {to}. Nothing was changed.")
-        elif stopped := offline_switchover.find(run_dir, state_dir, guest):
+        elif not daemons.find(run_dir, PrimaryStatus, guest) and (
+            stopped := offline_switchover.find(run_dir, state_dir, guest)
+        ):
             offline_switchover.move(stopped, run_dir, to, output, Deadline(timeout))
         else:
             deadline = Deadline(PAIR_TIMEOUT if timeout is None else timeout)
@@ -192,8 +194,8 @@ class _DirectMove:
             if (standby := daemons.find(run_dir, ReplicaStatus, guest)) and standby[1].peer_connected:
                 raise WrongHostError.of(guest, "owner", standby[1].peer or "", ("switchover", guest))
             raise NoSuchDomainError(
-                f"No primary on this host protects {guest}. Nothing was changed. Run this command on the guest's host, "
-                "when `checkpointd status` shows the guest as protected."
+                f"No primary on this host protects {guest}, and it has not stopped here. Nothing was changed. Run this "
+                "command on the guest's host, when the guest is stopped or `checkpointd status` shows it as protected."
             )
         primary, status = found
         self.name, self._peer = status.name, status.peer or ""

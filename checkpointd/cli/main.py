@@ -37,7 +37,7 @@ GROUPS = {
         "configure": "change the memory, disks or networks of a guest of the cluster",
         "stop": "shut down a guest of the cluster",
         "start": "boot a stopped guest of the cluster",
-        "switchover": "move a running guest to its standby host",
+        "switchover": "move a guest to its standby host",
         "drill": "test a failover with an isolated copy of a guest's replica",
         "disk": "list, assign and manage the volumes of guests",
         "history": "show the state changes of the guests, and who ran which command",

@@ -1,4 +1,4 @@
-"""checkpointd switchover: move a running guest to its standby host."""
+"""checkpointd switchover: move a guest to its standby host."""
 
 from __future__ import annotations
 

@@ -418,6 +418,12 @@ class Backend(Protocol):
         """
         ...
 
+    def describe_volumes(self, paths: Mapping[str, Path]) -> dict[str, str]:
+        """Return the DomainInfo.config from which another host's Hypervisor.volumes() finds its volumes for the disks
+        of a stopped guest. `paths`: this host's volume of each disk. Raises OSError.
+        """
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class Capacity:

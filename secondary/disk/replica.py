@@ -72,7 +72,6 @@ INLINE_WRITES = 512  # in a part that the server thread admits; the time to sort
 _TOO_SLOW = "The volumes are slower than the guest. The epoch is retried automatically."
 _NO_MEMORY = "The memory for disk writes is in use until the next sync. The epoch is retried automatically."
 
-FindVolumes = Callable[[DomainInfo], Mapping[str, Path]]  # returns this host's volume of each disk
 _Confirm = Callable[[Mapping[str, OpenVolume]], object]  # see GuestDisks.begin()
 
 
@@ -89,7 +88,7 @@ class GuestDisks:
         state_dir: Path,
         area: int,
         budget: Budget,
-        find: FindVolumes,
+        find: Callable[[DomainInfo], Mapping[str, Path]],
         *,
         undo_limit: int,
         progressed: Callable[[], object] = lambda: None,

@@ -34,7 +34,7 @@ from checkpointd.wire.messages import Hello
 
 if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
-    from checkpointd.secondary.disk.replica import FindVolumes, GuestDisks
+    from checkpointd.secondary.disk.replica import GuestDisks
 
 log = logging.getLogger(__name__)
 
@@ -44,11 +44,7 @@ _UNNAMED: Final = VolumeProbe("", "its disks", "")  # stands for the volumes of 
 class OverwriteCheck:
     """Checks that a session may overwrite one guest's volumes on this host. The methods may block on the volumes."""
 
-    def __init__(
-        self, records: OwnershipStore, hypervisor: Hypervisor, uuid: str, find: FindVolumes | None = None
-    ) -> None:
-        """Create the check for the guest `uuid`. `find` replaces Hypervisor.volume_paths() for a session's volumes."""
-        self._find = find or hypervisor.volume_paths
+    def __init__(self, records: OwnershipStore, hypervisor: Hypervisor, uuid: str) -> None:
         self._records = records
         self._hypervisor = hypervisor
         self._uuid = uuid
@@ -131,7 +127,7 @@ class OverwriteCheck:
 
         self._records.check_versions(self._uuid)
         with disks.calls.timing("the guest's volumes"):
-            paths = self._find(info)
+            paths = self._hypervisor.volume_paths(info)
         before = self._records.load(self._uuid)
         with disks.calls.timing("the guest's volumes"):
             volumes = self.probe(before, paths, disks)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -41,3 +41,8 @@ def blocked_outputs(run_dir: Path, served: Container[str]) -> Iterator[BlockedOu
 
 def recover(run_dir: Path, guest: str, output: Output, *, force: bool) -> None:
     output.line("Nothing to recover: the host process of an embedded guest resumes it automatically.")
+
+
+def describe_volumes(paths: Mapping[str, Path]) -> dict[str, str]:
+    """Return no settings, because the guest's UUID determines the path of its volume."""
+    return {}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 
 from checkpointd.daemon.waiting import Output
@@ -66,3 +67,11 @@ def recover(run_dir: Path, guest: str, output: Output, *, force: bool) -> None:
         output.changed |= unplugged is unplug.UnplugResult.UNPLUGGED
         network = unplug.describe(unplugged, guest) or ""
         output.line(f"Domain {domid}: {', '.join(done) or 'nothing to recover'}. {network}".rstrip())
+
+
+def describe_volumes(paths: Mapping[str, Path]) -> dict[str, str]:
+    from checkpointd.hypervisor.xen.devices import disk_config
+
+    disks = [{"vdev": disk, "pdev_path": str(path), "script": disk_config.SCRIPT} for disk, path in paths.items()]
+    volumes = {disk: disk_config.measure(path) for disk, path in paths.items()}
+    return {"xl": json.dumps({"disks": disks}), disk_config.VOLUMES: disk_config.render(volumes)}

@@ -12,6 +12,7 @@ import os
 import signal
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -224,6 +225,30 @@ def test_pair_resized_guest_fails_over_by_force(xen_pair: Hosts) -> None:
     until(lambda: b.status("secondary")["domains"][0]["state"] == "active", "the promotion")
     assert_resumed(b, value)
     assert b.kernel.tables[DEVICE].sectors * dm.SECTOR == 2 * DISK_BYTES
+
+
+@covers("switchover", kinds=["pvh"])
+def test_pair_guest_leaves_an_owner_without_a_toolstack_after_a_site_failure(xen_pair: Hosts) -> None:
+    a, b = xen_pair
+    start_primary(a)
+    value = a.write()
+    b.power_off()
+    a.kernel.write(DEVICE, (value + 1).to_bytes(dm.SECTOR, "little"))
+    a.power_off()
+    a.kernel.tables.clear()
+    (a.directory / "boot_id").write_text(f"{uuid4()}\n")
+    b.secondary("--fence-command", "false").ready()
+    assert "checkpointd switchover web" in b.call("xl", "create", "-q", str(b.config)).stdout
+    (version := a.directory / "sys/hypervisor/version").rename(a.directory / "version")  # the host runs without Xen
+    assert "is stopped on" in a.run("switchover", "web")
+    (a.directory / "version").rename(version)
+    assert b.volume.read_bytes() == a.volume.read_bytes()
+    b.boot()
+    assert "runs on the peer" in a.call("xl", "create", "-q", str(a.config)).stdout
+    a.secondary("--fence-command", "false").ready()
+    start_primary(b)
+    value = b.write()
+    until(lambda: a.on_disk == value, "the write on the former owner")
 
 
 @covers("standalone --force", "disk accept", "discard")

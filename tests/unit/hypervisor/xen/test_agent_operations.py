@@ -16,7 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.admin import daemons
+from checkpointd.admin import daemons, offline_switchover
 from checkpointd.cli import disk_online
 from checkpointd.cli.result import Result
 from checkpointd.cluster.local import resource_manager
@@ -26,7 +26,9 @@ from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture import resize
 from checkpointd.devices.net import state as output_state
+from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import AllowLists, DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
@@ -50,6 +52,7 @@ from checkpointd.util.errors import (
     NoSuchDomainError,
     StateError,
     UnsupportedGuestError,
+    VolumeSizeError,
 )
 from checkpointd.util.proc import HostIdentity, identify
 from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
@@ -753,3 +756,17 @@ def test_disk_resize_fails_if_qemu_rejects_the_new_disk_sizes(
         monkeypatch.setattr(disk_online, name, Mock())
     with pytest.raises(HypervisorError, match="old sizes"):
         disk_online.resize(tmp_path, "web", Result())
+
+
+def test_volumes_are_found_from_the_description_of_an_offline_switchover(
+    hypervisor: XenHypervisor, tmp_path: Path
+) -> None:
+    paths = {disk: tmp_path / disk for disk in ("xvda", "xvdb")}
+    for path in paths.values():
+        path.write_bytes(bytes(1024))
+    record = Ownership(UUID).with_volumes(VolumeRecord(str(paths[n]), n, VolumeContent.GUEST, n) for n in paths)
+    info = codec.loads(DomainInfo, codec.dumps(offline_switchover._describe(OwnershipStore(tmp_path), record)))
+    assert hypervisor.volume_paths(info) == hypervisor.volumes(info) == paths
+    os.truncate(paths["xvdb"], 512)
+    with pytest.raises(VolumeSizeError):
+        hypervisor.volumes(info)
