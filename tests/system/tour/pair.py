@@ -7,6 +7,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from checkpointd.daemon.config import SECONDARY_METRICS_PORT
 from checkpointd.util import failpoints
 from tests.support.lab import bootdisk
 from tests.support.lab.guests import ADDRESS, MAC
@@ -150,7 +151,7 @@ def pair_both_vms_lost(site: Site) -> None:
         a.run(f"systemctl reload {PRIMARY}")
     b.run(f"mv {fence} {fence}.real; ln -s /bin/false {fence}")  # so that the failover waits
     with b.logs("not fenced"):
-        cut_power_after_output_ack(site)
+        cut_power_after_output_ack(site, SECONDARY_METRICS_PORT)
     with b.logs("Booting the guest from its disks"):
         b.run(f"xl destroy web--secondary-vm || true; mv {fence}.real {fence}")
         site.served_by(b, booted=True)

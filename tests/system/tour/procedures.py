@@ -8,6 +8,7 @@ import shlex
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 
+from checkpointd.daemon.config import AGENT_METRICS_PORT
 from checkpointd.util.errors import DrillAbortedError
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.switch import REMOTE_NET
@@ -45,18 +46,18 @@ SENT = "uncompressed_bytes_total"  # counts from the start of the primary
 RESENT_MAX = 64 << 20  # bytes: a quarter of the guest's memory
 
 
-def samples(host: Host, series: str) -> list[tuple[str, float]]:
-    """Return the name and value of the agent's samples that match `series`, a pattern. There must be one. Both the
+def samples(host: Host, series: str, port: int = AGENT_METRICS_PORT) -> list[tuple[str, float]]:
+    """Return the name and value of a daemon's samples that match `series`, a pattern. There must be one. Both the
     names and the pattern are without the prefix.
     """
-    request = r"exec 3<>/dev/tcp/127.0.0.1/10948; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3"
+    request = rf"exec 3<>/dev/tcp/127.0.0.1/{port}; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3"
     lines = host.run(f"{request}; grep {shlex.quote(f'^checkpointd_{series}')} <&3").splitlines()
     return [(re.findall(r"checkpointd_(\w+)", line)[0], float(line.split()[-1])) for line in lines]
 
 
-def metric(host: Host, series: str) -> float:
+def metric(host: Host, series: str, port: int = AGENT_METRICS_PORT) -> float:
     """Return the sum of samples()."""
-    return sum(value for _, value in samples(host, series))
+    return sum(value for _, value in samples(host, series, port))
 
 
 def check_replica(site: Site, standby: Host) -> None:
@@ -174,18 +175,18 @@ def soak(site: Site) -> None:
     site.notes.append(f"{SOAK} checkpoints")
 
 
-def wait_output_acked(site: Site) -> None:
+def wait_output_acked(site: Site, port: int = AGENT_METRICS_PORT) -> None:
     """Wait until the client has a confirmation that is in no checkpoint."""
-    until(lambda: site.client.wait(1, 60) and metric(site.b, "secondary_vm_output_acked"), "an output ack")
+    until(lambda: site.client.wait(1, 60) and metric(site.b, "secondary_vm_output_acked", port), "an output ack")
 
 
-def cut_power_after_output_ack(site: Site) -> None:
+def cut_power_after_output_ack(site: Site, port: int = AGENT_METRICS_PORT) -> None:
     """The owner is stopped during the check, so that no checkpoint follows. That takes less than a peer timeout."""
 
     def stop_owner() -> bool:
-        wait_output_acked(site)
+        wait_output_acked(site, port)
         site.a.machine.monitor("stop")
-        if not (is_acked := bool(metric(site.b, "secondary_vm_output_acked"))):
+        if not (is_acked := bool(metric(site.b, "secondary_vm_output_acked", port))):
             site.a.machine.monitor("cont")
         return is_acked
 
