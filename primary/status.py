@@ -283,6 +283,7 @@ class EngineReporter:
             awaits_yield=machine.awaits_yield,
             peer_lost=machine.peer_lost,
             standby_slow=self._late_acks.is_slow,
+            backs_off=machine.backs_off,
             arbiter=self._stored.arbiter,
             options=self._options_status,
             on_peer_loss=options.on_peer_loss,

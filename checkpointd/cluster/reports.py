@@ -71,6 +71,7 @@ class EngineReport(RoleReport):
     outdated: bool = False  # the host's settings or the standby's addresses have changed since its start
     options: Mapping[str, str] = field(default_factory=dict)  # those of the GuestSpec that it has loaded
     standby_slow: bool = False  # as in PrimaryStatus
+    backs_off: bool = False  # likewise
     device_model_needs_renewal: bool = False  # likewise
     remaining_bytes: int = 0  # as in SyncStatus; 0 also before the sync has begun
     sync_rate: int | None = None  # its --sync-rate, in bytes/s

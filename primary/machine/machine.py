@@ -198,6 +198,11 @@ class PrimaryMachine:
         return self._next.suspend.problem if self.state in REPLICATING and not self._next.is_flushing else None
 
     @property
+    def backs_off(self) -> bool:
+        """Whether the next full sync is being delayed, because late acks have repeatedly ended the protection."""
+        return self._delay_limit.backs_off(self._now)
+
+    @property
     def shortfall(self) -> Problem | None:
         """Why the sync does not complete although it advances: the guest writes too fast for --max-output-delay."""
         if not self.sync_may_wait or (factor := self.flow.admission.shortfall(self._now)) <= 1:

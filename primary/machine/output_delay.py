@@ -40,6 +40,7 @@ class OutputDelayLimit:
         self._postponed_ns: int | None = None  # the last call of postpone()
         self._protected_ns: int | None = None  # time of the first ack since the limit was last exceeded
         self._consecutive = 0  # how often the limit was exceeded without a reset of the backoff
+        self._backoff_until_ns = 0
         self.resync_reason: Problem | None = None  # set while a full sync that the limit has caused is pending
 
     def postpone(self, now: int) -> None:
@@ -50,6 +51,11 @@ class OutputDelayLimit:
         self.resync_reason = None
         if self._protected_ns is None:
             self._protected_ns = now
+
+    def backs_off(self, now: int) -> bool:
+        """Return whether the next full sync is being delayed, because late acks have repeatedly exceeded the limit."""
+        is_late = self.resync_reason is not None and self.resync_reason.code == problems.OUTPUT_DELAY_EXCEEDED.code
+        return is_late and now < self._backoff_until_ns
 
     def is_postponed(self, now: int) -> bool:
         return self._postponed_ns is not None and now - self._postponed_ns <= RECONNECT_GRACE_NS
@@ -71,5 +77,6 @@ class OutputDelayLimit:
         self._protected_ns = None
         self._consecutive = 1 if reset else self._consecutive + 1
         backoff_ns = 0 if self._consecutive == 1 else min(BACKOFF_NS << (self._consecutive - 2), MAX_BACKOFF_NS)
+        self._backoff_until_ns = now + backoff_ns
         self.resync_reason = problems.resync_after(cause, self._consecutive, backoff_ns)
         return self.resync_reason, backoff_ns

@@ -75,6 +75,20 @@ def test_cancelled_move_keeps_the_standby(work: str) -> None:
     assert "g0: c has caught up" not in site.history
 
 
+def test_guests_leave_a_standby_that_is_too_slow_to_protect_them() -> None:
+    site = Site(["ab", "ab", "cb"])
+    site.set_faults("b", "starved")
+    assert site.settle() == ["ac", "ac", "ca"]
+
+
+def test_guest_that_no_host_can_protect_tries_each_only_once_an_hour() -> None:
+    site, hours = Site(["ab"]), 12
+    for name in "cb":
+        site.set_faults(name, "starved")
+    site.run(hours * HOUR)
+    assert 2 <= sum(": sync to " in each for each in site.history) <= 2 * hours
+
+
 def test_slow_standby_is_kept_during_its_resync() -> None:
     site = begin("slow standby", Site(["ab"]))
     site.run(HOUR)

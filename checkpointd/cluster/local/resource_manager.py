@@ -140,6 +140,7 @@ class _Daemons:
             unfit=bool(status.fitness.fault) or status.awaits_yield,
             awaits_storage=status.awaits_storage,
             standby_slow=status.standby_slow,
+            backs_off=status.backs_off,
             device_model_needs_renewal=status.device_model_needs_renewal,
             remaining_bytes=status.sync.remaining_bytes if status.sync else 0,
             sync_rate=parse_size(rate) if (rate := status.options.in_effect.get("sync-rate")) else None,

@@ -27,6 +27,7 @@ from checkpointd.cluster.machine.placement import (
 from checkpointd.cluster.machine.replacement import Replacement, is_unfit, standby_fault
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, HoldDown
 from checkpointd.cluster.reports import EngineState, LearnerState, VolumeReport
+from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import MINUTE, SECOND
 from checkpointd.ha.schema import Drain, GuestSpec, Host
@@ -40,6 +41,8 @@ HANDOVER_LIMIT: Final = 10 * SECOND  # for the former owner to destroy its domai
 ABANDON_DELAY: Final = 3 * SECOND  # for which a host must be the much better one; longer than a poll
 ABANDON_GROWTH: Final = 4  # of that delay with each abandoned sync: 12 s after one, 51 minutes after five
 LEARNER_HOLD: Final = 5 * MINUTE  # a copy of hours continues while its cause or its host's agent is briefly absent
+# Before a guest that a host was too slow to protect is tried there again. Each attempt can stall the clients twice.
+RETRY_SLOW: Final = 60 * MINUTE
 # The first and the longest time between two planned replacements whose new standby has failed during its sync, and
 # between two changes from a working learner to a better one.
 MOVE_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
@@ -184,7 +187,10 @@ class StandbyChoice:
         if standby.is_shutting_down or (standby.drain and len(self._hosts) == 2 and not self._owner.drain):
             return self._remove(standby)
         if not self._is_protected:
-            self._needs_learner = self._local.engine is not None  # the engine may only be slow to reply
+            engine = self._local.engine
+            self._needs_learner = engine is not None  # the engine may only be slow to reply
+            if engine and engine.backs_off and not (is_unfit(fault) or standby.drain):
+                return self._try_another(standby)
             return self._abandon(standby, fault)
         if self._owner.is_shutting_down and not is_unfit(fault):
             return None  # there is no time for another sync
@@ -193,8 +199,7 @@ class StandbyChoice:
         if standby.drain or self.spec.move_to not in (None, standby.id):
             return self._replace(standby, fault, self.successors())
         if fault:  # a slow standby in another zone is better than a fast one in this zone
-            faster = [host for host in self.successors() if not self._is_slow(host)]
-            return self._replace(standby, fault, self._not_closer_than(standby, faster))
+            return self._replace(standby, fault, self._not_closer_than(standby, self._faster()))
         self._needs_learner = bool(self.spec.learner) and self._was_unfit_recently()
         if self._owner.zone and not self._is_apart(standby):
             return self._change_zone(standby)
@@ -297,6 +302,18 @@ class StandbyChoice:
         memory.abandoned |= isinstance(decision, SetStandby)
         return decision
 
+    def _try_another(self, standby: Host) -> Decision:
+        """Replace a standby that is too slow to protect the guest, while the engine waits for its next attempt.
+
+        The guest or its owner may be the cause, so each host is tried only once in RETRY_SLOW.
+        """
+        replaced = self.memory.replacement.replaced
+        tried = {host for host, since in replaced.items() if self.is_before(since + RETRY_SLOW)}
+        decision = self._replace(standby, STANDBY_SLOW, [host for host in self._faster() if host.id not in tried])
+        if isinstance(decision, SetStandby):
+            replaced[standby.id] = self.now
+        return decision
+
     def _change_to(self, hosts: list[Host]) -> Decision:
         """Ask one of `hosts` to accept the guest. Once one has, remove the present standby in its favour."""
         return SetStandby(None) if self._has_accepted(hosts) else self._prepare(hosts)
@@ -324,7 +341,7 @@ class StandbyChoice:
         """Take the next step in replacing a working standby with one of `hosts`: copy the disks to a learner, wait for
         the guest's turn, and only then remove the standby. So only the memory is synced without protection.
         """
-        memory, is_urgent = self.memory, is_unfit(fault)
+        memory, is_urgent = self.memory, is_unfit(fault) or not self._is_protected
         if not (is_urgent or self.spec.move_to) and self.is_before(memory.failed_moves.until):
             hosts = []
         if fault and hosts:
@@ -485,10 +502,14 @@ class StandbyChoice:
         volumes = self.placement.report(host.id, self.uuid).volumes if is_ready else self.memory.volumes.get(host.id)
         return bytes_to_sync(self.spec, self._local.volumes, volumes or {})
 
-    def _is_slow(self, host: Host) -> bool:
-        """Return whether `host` is a slow standby of any guest that runs here."""
-        slow = (each for each in self.view.local.guests.values() if each.engine and each.engine.standby_slow)
-        return any(each.stored and each.stored.record.standby == host.id for each in slow)
+    def _faster(self) -> list[Host]:
+        """Return the successors() that are not a slow standby of any guest that runs here."""
+        slow = {
+            each.stored.record.standby
+            for each in self.view.local.guests.values()
+            if each.stored and each.engine and (each.engine.standby_slow or each.engine.backs_off)
+        }
+        return [host for host in self.successors() if host.id not in slow]
 
     def _is_apart(self, host: Host) -> bool:
         return self._owner.is_apart_from(host)

@@ -234,8 +234,16 @@ class Site(EventLoop):
             source.set_state(guest, "learner", LearnerState.CAUGHT_UP)
         elif "memory" in target.faults:
             source.set_state(guest, "engine", EngineState.PEER_LOST)
+        elif "starved" in target.faults:
+            self._back_off(guest, source)
         else:
             self._protect(guest, source, target)
+
+    def _back_off(self, guest: Guest, owner: Host) -> None:
+        """End the protection at --max-output-delay. The engine's further attempts fail too, and are omitted."""
+        self.expose(guest)
+        engine = replace(owner.new_engine(guest, EngineState.SYNCING), backs_off=True)
+        owner.update(guest, engine=engine, output_blocked=False)
 
     def _protect(self, guest: Guest, owner: Host, standby: Host) -> None:
         self.publish(f"{guest}: protected by {standby}")
@@ -265,7 +273,7 @@ class Site(EventLoop):
 
     def set_faults(self, name: str, *faults: str) -> None:
         """Replace a host's faults: "link" to the other hosts, only its secondary's "port", it "refuses" guests, its
-        "memory" runs out at the end of a sync, or it is a "slow" standby.
+        "memory" runs out at the end of a sync, it is a "slow" standby, or so "starved" that it protects no guest.
         """
         host = self.hosts[name]
         self.publish(f"{name}: faults {faults}")
@@ -274,6 +282,8 @@ class Site(EventLoop):
             owner = self.by_id[guest.record.owner]
             if guest.record.standby == host.id and (engine := owner.report(guest).engine):
                 owner.update(guest, engine=replace(engine, standby_slow="slow" in faults))
+                if "starved" in faults:
+                    self._back_off(guest, owner)
         self.connectivity_changed()
 
     def connectivity_changed(self) -> None:

@@ -144,11 +144,13 @@ def test_repeatedly_exceeded_delay_backs_off() -> None:
     for backoffs in (0, 1, 2, 4):
         assert e.SendInvalidate in kinds(tick_waiting(machine, now))
         assert (e.Precopy in kinds(restart_session(machine, now))) == (not backoffs)
+        assert machine.backs_off == bool(backoffs)
         if backoffs:
             assert "check the link" in str(machine.reason)
             now += backoffs * BACKOFF_NS
             assert machine.deadline() == now
             assert kinds(machine.handle(e.Tick(now), now)) == [e.Precopy]
+            assert not machine.backs_off
         full_sync(machine, now)
         now += LIMIT + 200 * MS
 
