@@ -106,7 +106,7 @@ def test_standby_that_may_be_outdated_is_excused_only_in_a_pair(before: str, fau
 @pytest.mark.parametrize("mode", [Pair, Cluster])
 @pytest.mark.parametrize("before", [IDLE, WRITE_IN_FLIGHT, f"{WRITE_IN_FLIGHT}; kill b secondary; wait 2"])
 @pytest.mark.parametrize("fault", ["toolstack a fails", "uplink a down"])
-def test_owner_that_cannot_run_the_guest_sends_its_disks(mode: type[World], before: str, fault: str) -> None:
+def test_owner_that_cannot_run_the_guest_sends_its_disks(mode: type[Pair | Cluster], before: str, fault: str) -> None:
     world = mode()
     assert outcome(world, f"{before}; {SITE_FAILURE}; {fault}; {RETURN}") == "serves"
     assert world.serving(1) == [world.host("b")]
