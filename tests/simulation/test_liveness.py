@@ -677,6 +677,32 @@ def test_cluster_keeps_the_replica_on_failed_storage_unless_the_former_owner_can
     assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
 
 
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    ("cause", "shutdown"),
+    [
+        ("power-off a", "power-on a; announce-reboot a"),
+        ("power-off a", "power-on a; begin-poweroff a"),
+        ("announce-reboot a", "begin-poweroff a"),
+    ],
+)
+def test_cluster_does_not_return_a_guest_to_a_host_that_would_not_run_it_before_its_shutdown(
+    cause: str, shutdown: str, fault: str
+) -> None:
+    commands = f"{cause}; {STEPS[1]}; storage b {fault}; {shutdown}; wait 60; power-off a; storage b works"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
+
+
+def test_cluster_returns_a_guest_to_its_paused_domain_on_a_host_that_has_only_announced_a_reboot() -> None:
+    commands = f"announce-reboot a; {STEPS[1]}; storage b hangs"
+    assert outcome(Cluster(), commands) == ("serves", ["c: guest resumes from the replica"])
+
+
+def test_cluster_returns_a_guest_after_the_former_owners_reboot() -> None:
+    commands = f"power-off a; {STEPS[1]}; storage b hangs; power-on a; begin-poweroff a; wait 60; power-off a"
+    assert outcome(Cluster(), f"{commands}; power-on a") == ("serves", ["a: guest boots"])
+
+
 def test_cluster_does_not_return_a_guest_to_a_former_owner_that_was_rolled_back() -> None:
     world = Cluster()
     owner = world.host("a")

@@ -667,7 +667,7 @@ class _GuestStep:
         if local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
             return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         is_blocked |= in_term.promotion_cancelled and in_term.blocked_until > 0  # the evidence ends with the replica
-        is_returned = is_blocked and former is not None and self._can_take_back(former)
+        is_returned = is_blocked and previous and former and self._can_take_back(previous, former)
         if not is_returned and self._is_before(in_term.blocked_until):  # after a repair, the secondary retries first
             return self._blocked(problems.START_BLOCKED)
         if not is_returned and local.volumes_work is False:
@@ -699,11 +699,14 @@ class _GuestStep:
         has_failed = not works and self._has_lasted("volumes fail", STORAGE_LIMIT) and works is False
         return hangs or has_failed or (replica is not None and replica.fitness.storage.failed)
 
-    def _can_take_back(self, former: GuestReport) -> bool:
+    def _can_take_back(self, host: HostId, former: GuestReport) -> bool:
         """Return whether the former owner has working volumes with every confirmed write, by a report from after the
-        claim. Nothing else justifies outdating the copy here, whose storage may recover.
+        claim, and would run the guest. Nothing else justifies outdating the copy here, whose storage may recover.
         """
         if not (former.volumes_work and former.stored and former.stored.record == self.record) or former.restored:
+            return False
+        would_not_boot = former.domain is DomainState.ABSENT and self.view.cluster.hosts[host].is_shutting_down
+        if would_not_boot or self.view.peers[host].powering_off:
             return False
         is_same = former.base_generation == self.local.base_generation != ""  # otherwise one host was rolled back
         return is_same or is_ahead(former.position, self.local.pending_boots)
