@@ -861,6 +861,7 @@ class GuestDisks:
         self.baselines.inheritance.clear()
         self._accepting = False
         self.sync_problem = None
+        self.unreadable.clear()  # no read could, so the storage would count as failed even after its repair
 
     # ------------------------------------------------------------ files
 

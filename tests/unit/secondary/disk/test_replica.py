@@ -146,6 +146,20 @@ def test_digests_report_pending_and_unreadable_regions(host: Host, monkeypatch: 
     assert not host.disks.unreadable
 
 
+@pytest.mark.parametrize("close", [GuestDisks.hand_over, GuestDisks.end])
+def test_closed_volumes_report_no_read_error(host: Host, monkeypatch: pytest.MonkeyPatch, close: Any) -> None:
+    """No read could clear it, and a cluster does not boot a promoted guest while the storage is reported as failed."""
+    host.full_sync()
+    host.disks.sync()
+    with monkeypatch.context() as broken:
+        broken.setattr(DirectFile, "read", Mock(side_effect=OSError(errno.EIO, "it is broken")))
+        host.disks.digests(KEY, 0, 0, 1)
+    assert host.disks.problem is not None
+    close(host.disks)
+    assert not host.disks.are_open
+    assert host.disks.problem is None
+
+
 def test_resync_within_journal_keeps_old_epoch_until_complete(host: Host) -> None:
     host.full_sync()
     host.disks.begin(INFO, 1, 2, ANY_VOLUME)
