@@ -89,6 +89,47 @@ def test_guest_that_no_host_can_protect_tries_each_only_once_an_hour() -> None:
     assert 2 <= sum(": sync to " in each for each in site.history) <= 2 * hours
 
 
+def test_guest_leaves_a_drained_standby_that_is_too_slow_to_protect_it() -> None:
+    site = Site(["ab"])
+    site.set_faults("b", "starved")
+    site.drain("b")
+    assert site.settle() == ["ac"]
+
+
+def test_slow_host_replaces_a_standby_that_does_not_protect_the_guest_at_all() -> None:
+    site = Site(["ab", "ac"], SCALED)
+    site.set_faults("b", "starved")
+    site.set_faults("c", "slow")
+    site.wait(site.is_protected, 600)
+    assert site.guests[0].hosts == "ac"
+
+
+@pytest.mark.parametrize("hosts", ["ab", "ac"])
+def test_switchover_to_a_host_that_is_too_slow_to_protect_the_guest_is_cancelled(hosts: str) -> None:
+    site = Site([hosts], SCALED)
+    site.set_faults("b", "starved")
+    site.move(site.guests[0], "b")
+    assert site.settle() == ["ac"]
+    assert site.history.count("g0: sync to b") <= 1
+
+
+def test_guest_returns_to_its_slow_standby_if_the_successor_does_not_protect_it() -> None:
+    site = begin("slow standby", Site(["ab"], SCALED))
+    site.set_faults("c", "starved")
+    site.run(3 * HOUR)
+    assert 0 < site.longest_exposure < 3 * BRIEF
+
+
+def test_guest_does_not_return_at_once_to_a_too_slow_standby_in_another_zone() -> None:
+    site = Site(["ab"], SCALED)
+    for host, zone in zip(site.hosts.values(), "xyx", strict=True):
+        host.member = replace(host.member, zone=zone)
+    site.etcd_changed()
+    site.set_faults("b", "starved")
+    site.run(HOUR)
+    assert (site.guests[0].hosts, site.history.count("g0: sync to b")) == ("ac", 0)
+
+
 def test_slow_standby_is_kept_during_its_resync() -> None:
     site = begin("slow standby", Site(["ab"]))
     site.run(HOUR)

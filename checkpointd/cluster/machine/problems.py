@@ -197,7 +197,7 @@ def change_failed(cause: Problem) -> Problem:
 
 
 def target_unavailable(host: str) -> Problem:
-    return Problem("target-unavailable", f"{host} is down, unfit, drained or not in the cluster.")
+    return Problem("target-unavailable", f"{host} is down, unfit, too slow, drained or not in the cluster.")
 
 
 CHANGE_AFTER_MOVE: Final = Problem(

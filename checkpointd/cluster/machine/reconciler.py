@@ -1037,6 +1037,8 @@ class _GuestStep:
         return self._compare_and_swap(self.view.host, decision.host, Cause.STANDBY)
 
     def _is_unavailable(self, target: HostId) -> bool:
+        if target == self.record.standby and self.local.engine and self.local.engine.backs_off:
+            return True  # otherwise the move would return the guest to this standby after each replacement
         is_candidate = any(host.id == target for host in self.step.placement.candidates(self.uuid))
         return not is_candidate and self._has_lasted_with_quorum("target unavailable", PEER_GRACE)
 

@@ -68,6 +68,7 @@ class ChoiceMemory:
 
     failures: dict[HostId, Backoff] = field(default_factory=dict)
     replacement: Replacement = field(default_factory=Replacement)
+    too_slow: dict[HostId, int] = field(default_factory=dict)  # when each host was replaced during a back-off
     failed_moves: HoldDown = field(default_factory=lambda: HoldDown(*MOVE_HOLD_DOWN))
     learner_changes: HoldDown = field(default_factory=lambda: HoldDown(*MOVE_HOLD_DOWN))
     zone_changes: HoldDown = field(default_factory=lambda: HoldDown(*ZONE_HOLD_DOWN))
@@ -189,7 +190,8 @@ class StandbyChoice:
         if not self._is_protected:
             engine = self._local.engine
             self._needs_learner = engine is not None  # the engine may only be slow to reply
-            if engine and engine.backs_off and not (is_unfit(fault) or standby.drain):
+            # While the owner's storage is not known to work, the standby's volumes may be the better copy.
+            if engine and engine.backs_off and engine.fitness.storage.ok and not is_unfit(fault):
                 return self._try_another(standby)
             return self._abandon(standby, fault)
         if self._owner.is_shutting_down and not is_unfit(fault):
@@ -307,11 +309,9 @@ class StandbyChoice:
 
         The guest or its owner may be the cause, so each host is tried only once in RETRY_SLOW.
         """
-        replaced = self.memory.replacement.replaced
-        tried = {host for host, since in replaced.items() if self.is_before(since + RETRY_SLOW)}
-        decision = self._replace(standby, STANDBY_SLOW, [host for host in self._faster() if host.id not in tried])
+        decision = self._replace(standby, STANDBY_SLOW, self._faster())
         if isinstance(decision, SetStandby):
-            replaced[standby.id] = self.now
+            self.memory.too_slow[standby.id] = self.memory.replacement.replaced[standby.id] = self.now
         return decision
 
     def _change_to(self, hosts: list[Host]) -> Decision:
@@ -332,7 +332,8 @@ class StandbyChoice:
     def _change_zone(self, standby: Host) -> Decision:
         """Replace a standby that may share the owner's zone, if a host in another one accepts the guest."""
         hold_down = self.memory.zone_changes
-        decision = self._replace(standby, None, [] if self.is_before(hold_down.until) else self.other_zones())
+        hosts = [] if self.is_before(hold_down.until) else self._not_too_slow(self.other_zones())
+        decision = self._replace(standby, None, hosts)
         if isinstance(decision, SetStandby):
             self.memory.changes_zone = True
         return decision
@@ -503,13 +504,21 @@ class StandbyChoice:
         return bytes_to_sync(self.spec, self._local.volumes, volumes or {})
 
     def _faster(self) -> list[Host]:
-        """Return the successors() that are not a slow standby of any guest that runs here."""
+        """Return the successors() that are not a slow standby of any guest that runs here. For an unprotected guest,
+        a slow standby is excluded only if it does not protect its own guest either.
+        """
         slow = {
             each.stored.record.standby
             for each in self.view.local.guests.values()
-            if each.stored and each.engine and (each.engine.standby_slow or each.engine.backs_off)
+            if each.stored and each.engine
+            if each.engine.backs_off or (each.engine.standby_slow and self._is_protected)
         }
-        return [host for host in self.successors() if host.id not in slow]
+        return self._not_too_slow([host for host in self.successors() if host.id not in slow])
+
+    def _not_too_slow(self, hosts: list[Host]) -> list[Host]:
+        """Return `hosts` without those that were too slow to protect the guest within the last RETRY_SLOW."""
+        since = self.memory.too_slow
+        return [host for host in hosts if not (host.id in since and self.is_before(since[host.id] + RETRY_SLOW))]
 
     def _is_apart(self, host: Host) -> bool:
         return self._owner.is_apart_from(host)

@@ -759,6 +759,9 @@ KEPT = {
     "owner takes no checkpoints": replicating(replace(FIT_ENGINE, problem=HUNG), not_ready=REFUSAL),
     "no quorum": replace(UNFIT["no etcd"], quorum=False),
     "owner's storage": replicating(replace(FIT_ENGINE, fitness=replace(FIT, storage=UNKNOWN)), not_ready=REFUSAL),
+    "owner's storage during a back-off": replicating(
+        replace(FIT_ENGINE, state=EngineState.SYNCING, backs_off=True, fitness=replace(FIT, storage=UNKNOWN))
+    ),
 }
 
 
