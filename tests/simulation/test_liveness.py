@@ -703,6 +703,16 @@ def test_cluster_returns_a_guest_after_the_former_owners_reboot() -> None:
     assert outcome(Cluster(), f"{commands}; power-on a") == ("serves", ["a: guest boots"])
 
 
+@pytest.mark.parametrize("step", ["until-standby-is standby", *STEPS])
+@pytest.mark.parametrize(
+    ("cause", "then"), [("switchover-to b", "wait 0"), ("power-off a", "power-on a"), ("power-off a", "wait 0")]
+)
+def test_cluster_runs_the_guest_although_the_secondary_hangs_in_the_takeover(cause: str, step: str, then: str) -> None:
+    world = Cluster()
+    apply_all(world, f"{cause}; {step}; freeze b secondary; {then}; wait 330")
+    assert world.serving(1)
+
+
 def test_cluster_does_not_return_a_guest_to_a_former_owner_that_was_rolled_back() -> None:
     world = Cluster()
     owner = world.host("a")

@@ -83,6 +83,8 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
             text = "cancelling its promotion"
         case a.DropReplica():
             text = "dropping its stale replica"
+        case a.KillSecondary():
+            text = "killing the secondary, which does not respond"
         case a.PauseGuest():
             text = "pausing its stale domain"
         case a.DestroyGuest():

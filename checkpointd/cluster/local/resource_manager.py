@@ -638,6 +638,9 @@ class LocalHost:
                 self._command(requests.CancelPromotion(uuid))
             case a.DropReplica(term=term):
                 self._command(requests.DropReplica(uuid, ArbiterKind.CLUSTER, term))
+            case a.KillSecondary():
+                if entry := self._daemon(SECONDARY):
+                    kill_process(_process_of(entry))
             case a.PauseGuest():
                 info = self._domain(uuid)
                 self._hold(info)

@@ -263,6 +263,13 @@ class DropReplica:
     term: int
 
 
+@dataclass(frozen=True, slots=True)
+class KillSecondary:
+    """Kill this host's secondary, which hangs while the guest is down. All replicas of memory on this host are lost."""
+
+    uuid: str
+
+
 # -------------------------------------------------------------------- as a former owner
 
 
@@ -308,6 +315,7 @@ Action: TypeAlias = (
     | Promote
     | CancelPromotion
     | DropReplica
+    | KillSecondary
     | PauseGuest
     | DestroyGuest
 )

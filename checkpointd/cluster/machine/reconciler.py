@@ -332,7 +332,9 @@ class _GuestStep:
         if self.local.stored:
             memory.choice.observe(self.view, self.uuid, self.local.stored.record, self.now)
         stops_learner = self._has_obsolete_learner()
-        action = self.publish_override() or self._follow_record() or self._reload_engine()
+        action = (
+            self._kill_hung_secondary() or self.publish_override() or self._follow_record() or self._reload_engine()
+        )
         if stops_learner and not isinstance(action, _BEFORE_STOP_LEARNER):
             action = a.StopLearner(self.uuid)
         if action and not _is_due(memory, action, self.now):
@@ -340,6 +342,18 @@ class _GuestStep:
         if self._reports_switchover():
             memory.problem = memory.switchover.problem
         return action
+
+    def _kill_hung_secondary(self) -> a.Action | None:
+        """Return a KillSecondary if a failover may have waited for that process for FAILOVER_LIMIT. Only a secondary
+        can complete or cancel a failover, and the next one does so from the disks.
+        """
+        local, has_role = self.local, self.view.host in (self.record.owner, self.record.standby)
+        hangs = local.replica is not None and local.replica.state is ReplicaState.UNRESPONSIVE
+        is_awaited = has_role and local.domain is not DomainState.RUNNING and self.spec.desired is Desired.RUNNING
+        if not (hangs and is_awaited and self._has_lasted("secondary hung", FAILOVER_LIMIT)):
+            return None
+        del self.in_term.timers["secondary hung"]  # the next process does not respond at once either
+        return a.KillSecondary(self.uuid)
 
     def _reports_switchover(self) -> bool:
         """Return whether to report the guest's last failed switchover as its problem. That is done until the failure

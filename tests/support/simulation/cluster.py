@@ -503,6 +503,8 @@ class ClusterHost(Host):
                 if isinstance(action, a.Promote):
                     self._forget_end(action.record)
                 return self.secondary.command(action) if self.secondary else TIMEOUT
+            case a.KillSecondary():
+                self.kill_secondary()
             case a.CrashGuest() | a.CompleteShutdown():
                 raise NotImplementedError(action)  # there is no device model, and an ended domain disappears at once
             case a.CompareAndSwap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():

@@ -247,6 +247,16 @@ def test_domain_that_a_restarted_engine_pauses_for_its_handover_is_held(site: Si
     assert owner.guest.held
 
 
+def test_frozen_secondary_is_killed_and_replaced(site: Site) -> None:
+    standby = site.b
+    site.manage()
+    site.protect(site.a, standby)
+    stop_process(frozen := standby.pid("secondary"))
+    standby.do(a.KillSecondary(UUID))
+    standby.wait(lambda _: standby.local.ensure_secondary() is None and standby.observe().secondary_ready)
+    assert (standby.pid("secondary") != frozen, standby.guest.replica, standby.guest.up_to_date) == (True, None, True)
+
+
 def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> None:
     owner, standby = site.a, site.b
     site.manage()
