@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 from checkpointd import native
@@ -25,6 +26,9 @@ from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import SERVER_BULK_THREADS, new_context, raise_file_limit
 
 STOP_MESSAGE = "the secondary exits once no guest depends on it"
+# Added to the nice value, which triples the CPU share of each thread. The scheduler divides a busy host among threads,
+# and one of the secondary serves as many guests as all primaries together.
+NICE_INCREMENT = -5
 
 
 def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions]) -> int:
@@ -35,6 +39,8 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
     from checkpointd.secondary.orphans import schedule_removal
     from checkpointd.secondary.service import SecondaryService
 
+    with suppress(PermissionError):  # without CAP_SYS_NICE
+        os.nice(NICE_INCREMENT)  # before any thread starts, because each has its own value
     with ExitStack() as stack:
         writer = stack.enter_context(logs.started(options.log_level))
         native.self_test()
