@@ -79,6 +79,7 @@ GUEST_POLL_NS = 1_000_000_000  # how often to check that a promoted guest still 
 EVENTS_LOGGED = 20  # with an alarm that indicates a bug
 # ns between two runs of the monitors, each of which publishes the status. With the tick, that is four times a second.
 MONITOR_NS = 200_000_000
+END_RETRY_NS = 2_000_000_000  # between two attempts to record that a replica is gone, after a failed write
 # In READY_STATES and during a sync, these frequent events are published only if they change the guest's _condition().
 ROUTINE_EVENTS = {
     ev.Tick,
@@ -142,6 +143,7 @@ class GuestDriver:
         self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
         self._next_poll_ns: int | None = 0  # of the promoted guest; None: a poll is in progress
+        self._next_end_retry_ns = 0
         self._failover_cause = "peer-timeout"  # for the metrics
         self.peer_connected = False  # at the last tick that had a result
         self._ready = False  # to fail over, according to the last status
@@ -473,6 +475,9 @@ class GuestDriver:
         if self.state in REPLICATING:
             self._monitor.check_if_due(self._hello.info, now_ns)
         self._check_replica()
+        if self.is_idle and self._worker.is_end_pending and now_ns >= self._next_end_retry_ns:
+            self._next_end_retry_ns = now_ns + END_RETRY_NS
+            self._jobs.replica.submit(self._worker.retry_end)
         if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
             self._next_poll_ns = None
             self._jobs.fencer.submit(self._poll_guest)

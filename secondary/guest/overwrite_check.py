@@ -48,6 +48,8 @@ class OverwriteCheck:
         self._records = records
         self._hypervisor = hypervisor
         self._uuid = uuid
+        # Whether end() has to be repeated. At first, that of an earlier process or driver may have failed.
+        self.is_end_pending = True
 
     def check(self, info: DomainInfo, source: Lineage, disks: GuestDisks | None) -> None:
         """Check whether a session from `source` could overwrite the volumes, without changing anything. Raises
@@ -161,19 +163,23 @@ class OverwriteCheck:
             raise
         return None
 
-    def end(self, *, final: bool = False) -> None:
+    def end(self, *, final: bool = False, quiet: bool = False) -> None:
         """Store in the ownership record that the memory replica is gone. `final`: the guest has shut down, and the
-        volumes have all its writes. An error is only logged, because it merely makes the start gate stricter.
+        volumes have all its writes. An error is logged unless `quiet`, and sets `is_end_pending`.
         """
         try:
             if final or self._records.load(self._uuid).has_replica:
                 self._records.update(self._uuid, lambda record: record.without_replica(final=final))
         except StateError as error:
-            log.error(
+            self.is_end_pending = True
+            log.log(
+                logging.DEBUG if quiet else logging.ERROR,
                 "%s: Cannot record that the replica is gone, so a start of the guest may be refused. %s",
                 self._uuid,
                 error,
             )
+        else:
+            self.is_end_pending = False
 
     def probe(self, record: Ownership, paths: Mapping[str, Path], disks: GuestDisks | None) -> list[VolumeProbe]:
         """Return the state of the volumes at `paths`, by disk, each with the evidence of its journal or change log."""

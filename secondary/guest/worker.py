@@ -186,6 +186,16 @@ class ReplicaWorker:
         self._prepare_replica(hello.info)
         return self.open_disks(hello, address, {})
 
+    @property
+    def is_end_pending(self) -> bool:
+        """Whether the ownership record may list a replica that is gone. Thread-safe."""
+        return self._overwrite_check.is_end_pending
+
+    def retry_end(self) -> None:
+        """Store that the replica is gone, unless volumes are open. Until then the guest cannot boot from them."""
+        if not self.disks.are_open:
+            self._overwrite_check.end(quiet=True)
+
     def _prepare_replica(self, info: DomainInfo) -> None:
         """Prepare the existing replica, if any, for a new session: discard its buffered pre-copy pages, and close it if
         `info` has a different number of pfns.

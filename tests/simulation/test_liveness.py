@@ -713,6 +713,15 @@ def test_cluster_runs_the_guest_although_the_secondary_hangs_in_the_takeover(cau
     assert world.serving(1)
 
 
+@pytest.mark.parametrize("condition", ["full", "dead"])
+def test_standby_boots_the_guest_although_its_state_directory_had_failed_at_its_start(condition: str) -> None:
+    world = Cluster()
+    apply_all(
+        world, f"power-off a; power-off b; state-dir b {condition}; power-on b; wait 5; state-dir b works; wait 90"
+    )
+    assert world.serving(1) == [world.host("b")]
+
+
 def test_cluster_does_not_return_a_guest_to_a_former_owner_that_was_rolled_back() -> None:
     world = Cluster()
     owner = world.host("a")

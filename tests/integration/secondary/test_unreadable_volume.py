@@ -17,10 +17,10 @@ from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading, sample
 from checkpointd.ha import containment
-from checkpointd.ha.ownership import Copy, Lineage
+from checkpointd.ha.ownership import Copy, Lineage, Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.errors import CheckpointdError, StateError
 from checkpointd.wire import messages as m
 from checkpointd.wire import one_shot_client
 from checkpointd.wire.sockets import Endpoint
@@ -162,3 +162,12 @@ def test_readable_volume_still_objects(lab: SecondaryLab, fault: str, damaged: s
         (lab.directory / damaged).write_bytes(b"y" * SIZE)
     with unreadable(lab, fault):
         assert ask(lab) == code
+
+
+def test_failed_write_at_the_start_of_the_secondary_is_repeated(lab: SecondaryLab) -> None:
+    """While the record lists a replica of memory, a cluster's standby cannot claim the guest from its disks."""
+    lab.secondary.records.update(INFO.uuid, lambda record: replace(record, has_replica=True))
+    with patch.object(Ownership, "without_replica", side_effect=StateError("The file system is full.")) as write:
+        lab.restart_secondary()
+        until(lambda: write.call_count > 1, "a second attempt")
+    until(lambda: not lab.secondary.records.load(INFO.uuid).has_replica, "the write")

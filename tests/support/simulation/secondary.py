@@ -93,6 +93,8 @@ class Secondary(Process):
                 return
             if self.machine.state is SecondaryState.INVALIDATED:
                 self.handle(ev.RecordLoaded(self.host.record))
+        if self.machine.is_idle and not self.has_volume_open and self.host.store.condition == "works":
+            self._record_end()  # as ReplicaWorker.retry_end()
         if self.machine.has_claimed:
             self.handle(ev.FitnessChanged(self.host.standby_fitness, self.machine.peer_fitness))
         if self.machine.state in PROMOTED:
@@ -359,6 +361,9 @@ class Secondary(Process):
     def _drop(self) -> None:
         self._memory = None
         self.has_volume_open = False
+        self._record_end()
+
+    def _record_end(self) -> None:
         if self.host.record.has_replica:
             with suppress(StateError):
                 self.host.update(Ownership.without_replica)
