@@ -689,7 +689,9 @@ class PrimaryService:
         failpoints.point("primary.handover-stored")
         self._unless_ended(self._domain.isolate)
         failpoints.point("primary.guest-isolated")
-        return e.HandoverStored(step.epoch)
+        # Only the secondary's report covers the epochs of an earlier engine.
+        reported = self._peer.heartbeat_ack.synced_epoch if self._peer.heartbeat_ack else 0
+        return e.HandoverStored(step.epoch, max(self._disk_capture.position if self._disk_capture else 0, reported))
 
     def _on_message(self, received: SessionMessage) -> e.PrimaryEvent | None:
         """Pass a message to the component that needs it, and return its event for the state machine, if any."""

@@ -446,7 +446,7 @@ class SecondaryService:
         """
         uuid = handover.uuid
         driver = self._guests.drivers.get(uuid)
-        if self._guests.has_quarantined_replica(uuid) or (driver and driver.on_handover(peer, header, handover.fault)):
+        if self._guests.has_quarantined_replica(uuid) or (driver and driver.on_handover(peer, header, handover)):
             return
         reply: messages.HandoverReply | None
         try:

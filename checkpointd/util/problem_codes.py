@@ -54,7 +54,7 @@ ProblemCode: TypeAlias = (
         "handed-over", "handover-unresolved", "handover-undecided", "handover-overridden", "switched-over",
     ], "Guest is handed over"]
     | Annotated[Literal[
-        "yielding", "yielded", "yield-delayed", "yield-impossible", "replica-kept",
+        "yielding", "yielded", "yield-delayed", "yield-impossible", "replica-kept", "disks-kept",
     ], "Guest stays on an unfit host"]
     | Annotated[Literal[
         "port-not-forwarding", "interfaces-unknown", "announce-failed",

@@ -321,10 +321,12 @@ class Handover:
     # In a yield, or after a later fault of its storage: what has failed on the primary's host, and how.
     resource: Resource | None = None
     problem: _Problem | None = None
+    # Only after the refusal `disks-kept`: the secondary is to boot the guest, if its disks have reached this epoch.
+    position: Count | None = None
 
     @classmethod
-    def of(cls, epoch: int, uuid: str, fault: Fault | None) -> Handover:
-        return cls(epoch, uuid, fault.resource, fault.problem) if fault else cls(epoch, uuid)
+    def of(cls, epoch: int, uuid: str, fault: Fault | None, position: int | None = None) -> Handover:
+        return cls(epoch, uuid, fault.resource if fault else None, fault.problem if fault else None, position)
 
     @property
     def fault(self) -> Fault | None:

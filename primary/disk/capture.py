@@ -76,6 +76,9 @@ class DiskCapture:
         self._point_due_ns = 0  # a final part has no resume point before this time
         self._parts = [_NO_PART] * arenas
         self._changed = False  # a disk has changed since the last epoch in `_unsynced`
+        # The last acked epoch that is known to have disk writes. A secondary whose disks are older was rolled back.
+        self.position = 0
+        self._has_acked_writes = False  # in the parts of the epoch that is not acked yet
         self._durable: scrub.DurableEpoch | None = None  # the secondary's last durable epoch; None: unknown
         self._scrub = scrub.Scrub(disks, comparer)
         # (epoch, write log epoch) of each epoch that has changed a disk and is not yet durable on the secondary.
@@ -254,6 +257,9 @@ class DiskCapture:
         """Free the write log's records of the acked part in `arena`."""
         part, self._parts[arena] = self._parts[arena], _NO_PART
         self._write_log.reclaim(part.mark)
+        self._has_acked_writes |= part.mark != 0
+        if part.epoch and self._has_acked_writes:
+            self.position, self._has_acked_writes = part.epoch, False
         # Inconsistent volumes are synced before this ack. If the secondary stopped before its next HEARTBEAT_ACK, the
         # next session would otherwise repeat the entire sync.
         if part.epoch == self._first_epoch and not self._consistent and self._durable is None:
@@ -263,7 +269,7 @@ class DiskCapture:
         """Stop the write log, and discard all parts in flight. Call start_resync() before the next part."""
         self._write_log.stop()
         self._parts = [_NO_PART] * len(self._parts)
-        self._changed = False
+        self._changed = self._has_acked_writes = False
 
     def synced(self, epoch: int) -> None:
         """Record that all epochs up to `epoch` are durable on the secondary, in the write log and the change logs."""

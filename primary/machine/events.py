@@ -338,6 +338,7 @@ class HandoverStored:
     """The handover is stored, and the guest is paused. Result of StoreHandover."""
 
     epoch: int
+    position: int = 0  # the last epoch that is known to have changed the secondary's disks
 
 
 @dataclass(frozen=True, slots=True)
@@ -632,6 +633,7 @@ class SendHandover:
 
     epoch: int
     fault: Fault | None = None  # the cause of a yield, or a later fault of this host's storage
+    position: int | None = None  # as in HandoverStored, if the secondary has only the disks and is to boot the guest
 
 
 @dataclass(frozen=True, slots=True)

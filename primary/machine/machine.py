@@ -12,6 +12,7 @@
     any before stopping       connecting    the secondary has restarted, or requests a full sync
     protected                 handed-over   the last epoch of a switchover is acked, and the handover is stored
     syncing, protected        handed-over   this host is unfit, and yields without a last epoch (yield_policy.py)
+    connecting                handed-over   this host's storage has failed, and the secondary has only the disks
     handed-over               connecting    the secondary will never start the guest from that epoch
     handed-over               stopped       the guest runs on the secondary, SIGTERM, or an operator's override
     any                       stopping      SIGTERM, the guest ends, or protection is aborted, and a replica may exist
@@ -353,8 +354,10 @@ class PrimaryMachine:
                 self._retry_session(problems.peer_storage_unusable(text))
             case e.RefusedReceived("peer-memory-tight" | "replica-unavailable" as code, text):
                 self._retry_session(problems.peer_without_memory(code, text))
-            case e.RefusedReceived("internal-error") if self._shutdown is not None and not self._end_sent:
+            case e.RefusedReceived("internal-error" | "disks-kept") if self._shutdown and not self._end_sent:
                 self._on_invalidated()
+            case e.RefusedReceived("disks-kept"):
+                self._on_disks_kept()
             case e.RefusedReceived("internal-error", text):
                 self._retry_session(problems.peer_internal_error(text))
             case e.RefusedReceived():
@@ -435,8 +438,8 @@ class PrimaryMachine:
                 self._switchover.request(self.state, self._now, urgent=urgent)
             case e.SwitchoverAnswered(problem):
                 self._switchover.answered(problem, self.policy.ack_timeout_ns, self._now)
-            case e.HandoverStored(epoch):
-                self._on_handover_stored(epoch)
+            case e.HandoverStored():
+                self._on_handover_stored(event)
             case e.HandoverNotStored(problem):
                 self._switchover.cancel(problem, self._now)
             case e.NoReplicaReceived() | e.ReplicaDropped() | e.Unprotectable():
@@ -623,6 +626,26 @@ class PrimaryMachine:
         self._enter(PrimaryState.CONNECTING, problem)
         self._retry_ns = self._now + self._retry_after_ns
         self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
+
+    def _on_disks_kept(self) -> None:
+        """Handle the refusal of a restarted secondary, which has lost the guest's memory and keeps its disks.
+
+        If those have all released output, and this host's storage is suspect, keep the output blocked, and retry until
+        that storage works or counts as lost. Then hand the guest over. Otherwise continue without the secondary.
+        """
+        if self.state is PrimaryState.STOPPING:
+            return
+        epoch = self.acked_epoch or self._earlier_epoch
+        if not (epoch and self.output.buffering and self.awaits_storage):
+            self._peer_has_no_replica()
+            self._new_session(problems.PEER_RESTARTED)
+            return
+        if self.reason is not problems.DISKS_KEPT:
+            self._emit(e.Alarm(problems.DISKS_KEPT))
+        self._enter(PrimaryState.CONNECTING, problems.DISKS_KEPT)
+        self._retry_ns = self._now + FIRST_RETRY_NS
+        if self._yield.is_storage_lost(self._now):
+            self._emit(e.StoreHandover(epoch, self._yield.fault))
 
     def _peer_has_no_replica(self) -> None:
         if self.output.buffering:
@@ -932,8 +955,12 @@ class PrimaryMachine:
         """Whether the next capture is the last checkpoint of a switchover."""
         return self._switchover.awaits_checkpoint and self._next.phase is CapturePhase.CHECKPOINT
 
-    def _on_handover_stored(self, epoch: int) -> None:
-        handover = self._switchover.stored(epoch)
+    def _on_handover_stored(self, event: e.HandoverStored) -> None:
+        epoch = event.epoch
+        if self.state is PrimaryState.CONNECTING:  # see _on_disks_kept()
+            handover = PendingHandover(e.SendHandover(epoch, self._yield.fault, event.position))
+        else:
+            handover = self._switchover.stored(epoch)
         self._enter(PrimaryState.HANDED_OVER, problems.handed_over(epoch, handover.request.fault))
         self._handover = handover
         self._send_request(handover)
@@ -948,7 +975,9 @@ class PrimaryMachine:
             case e.Tick():
                 self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
                 if fault := self._yield.present_storage_fault:  # the secondary must not return the guest now
-                    handover.request = e.SendHandover(handover.request.epoch, fault)
+                    handover.request = replace(handover.request, fault=fault)
+                elif not self._yield.storage_failed:  # a boot that has not begun would lose the memory needlessly
+                    handover.request = replace(handover.request, position=None)
                 self._repeat_request(handover)
             case e.HelloAcked():
                 self._had_session = True

@@ -365,6 +365,12 @@ REPLICA_KEPT = Problem(
     "The replica was not invalidated, because this host cannot run the guest. Network output stays blocked.",
     "Start `checkpointd primary` again, or see `checkpointd runbook replica-kept`.",
 )
+DISKS_KEPT = Problem(
+    "disks-kept",
+    "The secondary has restarted, and has only the guest's disks. Unless this host's storage recovers, it boots "
+    "the guest within a minute. Network output stays blocked until then.",
+    "If this persists, see `checkpointd runbook disks-kept`.",
+)
 
 
 def yielding(fault: Fault) -> Problem:
@@ -541,7 +547,7 @@ def readiness(
     not suspend for checkpoints.
     """
     problem, reason = suspend, suspend or reason
-    if state is PrimaryState.HANDED_OVER:
+    if state is PrimaryState.HANDED_OVER or reason is DISKS_KEPT:
         return reason
     if state is not PrimaryState.PROTECTED:
         problem = combined(Problem(reason.code if reason else "not-protected", f"Not protected ({state})."), reason)

@@ -59,8 +59,8 @@ def to_message(request: e.Request, uuid: str) -> messages.FromPrimary:
             return final_message(request)
         case e.SendSwitchoverRequest():
             return messages.SwitchoverRequest()
-        case e.SendHandover(epoch, fault):
-            return messages.Handover.of(epoch, uuid, fault)
+        case e.SendHandover(epoch, fault, position):
+            return messages.Handover.of(epoch, uuid, fault, position)
         case _:
             assert_never(request)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.devices.block import io_stall
 from checkpointd.ha.ownership import LastYield
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import problems
@@ -109,6 +110,11 @@ class YieldPolicy:
         """Return whether `fault` is a fault of this host's storage, and that storage is known to work again."""
         works = self.own.storage.ok and not self._storage_waiting
         return works and fault is not None and fault.resource is Resource.STORAGE
+
+    def is_storage_lost(self, now: int) -> bool:
+        """Return whether this host's storage has failed for so long that even a boot on the standby is better."""
+        since_ns = self._confirmed_ns.get(Resource.STORAGE, now + CONFIRMATION_NS) - CONFIRMATION_NS
+        return self.storage_failed and now - since_ns >= io_stall.RECOVERY * 1_000_000_000
 
     def reconfigure(self, policy: PrimaryPolicy) -> None:
         self._policy = policy

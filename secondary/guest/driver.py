@@ -58,7 +58,7 @@ from checkpointd.secondary.machine.states import READY_STATES, REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.util.fitness import OK, Evidence, Fault
+from checkpointd.util.fitness import OK, Evidence
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
@@ -383,14 +383,14 @@ class GuestDriver:
                 return ev.StorageStalled(self._session, str(stall), delays_ack=True)
         return ev.StorageStalled(self._session, str(stall), delays_ack=False) if stall.hung else None
 
-    def on_handover(self, peer: Peer, header: Header, fault: Fault | None) -> bool:
+    def on_handover(self, peer: Peer, header: Header, handover: messages.Handover) -> bool:
         """Pass a HANDOVER of any session to the state machine, and reply with its outcome. Return False if the caller
-        has to reply from the ownership record. `fault`: that of the primary's host, if this is a yield.
+        has to reply from the ownership record.
         """
         if not self.machine.handover:
             failpoints.point("secondary.handover")
             self._handover_ns = self._clock()
-        self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header), fault))
+        self.handle(translation.handover_event(handover, header, in_session=self.owns(peer, header)))
         return self.machine.muted or self._switchover.on_handover(peer, header)
 
     def on_bulk(self, peer: Peer, frames: BulkFrames) -> None:

@@ -66,6 +66,7 @@ class Connections:
         split_brain = None
         if reason and not superseded:
             split_brain = start_rules.split_brain(info.name, reason, "its memory")
+        is_same_domain = (record.term, record.generations, record.domain) == (hello.term, hello.generations, domain)
         return ev.HelloReceived(
             hello.session,
             hello.term,
@@ -84,6 +85,7 @@ class Connections:
             needs_setup=bool(info.disks) or info.host.is_machine,
             lossless=hello.lossless,
             awaits_storage=hello.awaits_storage,
+            has_disks=is_same_domain and record.is_standby and bool(record.replicas),
             arbiter=hello.arbiter,
             key=peer.key.decode(),
             request=(peer, hello),

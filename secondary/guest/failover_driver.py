@@ -46,6 +46,7 @@ FailoverInstruction = (
     | ev.CancelFence
     | ev.RecordWrite
     | ev.StartGuest
+    | ev.BootGuest
     | ev.ResumeFailover
     | ev.ClearFailoverRecord
 )
@@ -99,6 +100,9 @@ class FailoverDriver:
             case ev.StartGuest(_, secondary_vm=secondary_vm, may_boot=may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
                 jobs.replica.submit(self._worker.unmap_promoted)
+            case ev.BootGuest(request):
+                assert request is not None, "Connections.on_hello() has created the event"
+                jobs.replica.submit(self._worker.boot, request[1].info.in_term(machine.term))
             case ev.ResumeFailover():
                 jobs.replica.submit(self._worker.resume)
             case ev.ClearFailoverRecord():
@@ -122,6 +126,8 @@ class FailoverDriver:
 
     def _prepare_claim(self, claim: ev.StoreClaim) -> WritePrepared:
         """Make the volumes match the copy that the failover will promote. After the claim, the guest may use them."""
+        if claim.position is not None:
+            return WritePrepared(claim, self._worker.recover_disks(claim.term, claim.position))
         result = self._worker.flush_vm_disks() if claim.secondary_vm else self._worker.flush_disks()
         if isinstance(result, ev.SecondaryVmEnded):
             return WritePrepared(claim, f"The secondary VM has ended: {sentence(result.text)}", result)

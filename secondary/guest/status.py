@@ -222,9 +222,12 @@ class GuestReporter:
         return repeated
 
     def _describe_promotion(self, last_contact: float | None) -> Problem:
-        epoch = self._machine.committed or self._epoch
+        session = self._machine.session
+        epoch = self._machine.committed or session.handover or self._epoch
         if self._machine.handover:
-            text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address}."
+            text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
+            if session.boots:
+                text += " The guest's memory was lost here, so it was booted from its disks."
             if fault := self._machine.yielded_for:
                 text += f" That host was unfit: {fault.problem.message}"
             return Problem("yielded" if fault else "switched-over", f"{text} {self._machine.reason}")

@@ -12,8 +12,10 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase
@@ -28,6 +30,7 @@ from checkpointd.hypervisor.base import (
 )
 from checkpointd.native import DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
+from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.snapshot import ReplicaSnapshot
@@ -41,7 +44,7 @@ from checkpointd.secondary.machine.events import (
     SecondaryVmEnded,
     StartFailed,
 )
-from checkpointd.secondary.machine.problems import vm_lost_in_promotion
+from checkpointd.secondary.machine.problems import boot_failed, vm_lost_in_promotion
 from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.receive.content import BITMAPS, CONTEXT, HOLES, PROGRESS, RESYNC, UNCHANGED, WRITES, Part
 from checkpointd.secondary.replica.export import ImageExporter
@@ -58,7 +61,7 @@ from checkpointd.util.errors import (
     UnsupportedGuestError,
     VolumeSizeError,
 )
-from checkpointd.util.problem import Problem, ProblemCode, sentence
+from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.wire.messages import ContentRequest, Hello
 
 log = logging.getLogger(__name__)
@@ -470,6 +473,25 @@ class ReplicaWorker:
             return Problem("disk-flush-failed", f"Cannot write the secondary VM's changes to the volumes. {error}")
         return self.flush_disks(merged=True)
 
+    def recover_disks(self, term: int, position: int) -> str | None:
+        """Make the volumes that an earlier process has left bootable, before a handover stores its claim. Return why
+        the guest may not boot from them, or None. They must have the epoch `position` of `term`. May be repeated.
+        """
+        records = self.failover_log.records
+        try:
+            record = records.load(self._uuid)
+            if not (record.is_standby and record.replicas):
+                return "This host no longer has a replica of the guest's disks."
+            with recover(records.host_dir, record) as found:
+                self.disks.load_stored_state(record.name, record.replicas)
+        except (CheckpointdError, OSError) as error:
+            return str(error)
+        if not found.consistent:
+            return "The disks here are inconsistent, because a resync has overwritten parts of them."
+        if position and found.epoch < EpochId(term, position):
+            return f"The disks here do not have the confirmed epoch {position}. This host was probably rolled back."
+        return None
+
     def start(self, term: int, *, secondary_vm: bool = False, may_boot: bool = True) -> GuestStarted | StartFailed:
         """Start the guest in the failover's `term`: from the last checkpoint, or with `secondary_vm` by promoting that
         VM. `may_boot`: if that VM has ended, boot the guest from its disks.
@@ -487,7 +509,7 @@ class ReplicaWorker:
                 return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
             started = self._promote_vm(info) if secondary_vm else self._start_checkpoint(info, self._replica)
         except VmEndedError as error:
-            return self._boot(info, str(error), permitted=may_boot)
+            return self._boot(info, partial(vm_lost_in_promotion, str(error)), permitted=may_boot)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:
@@ -527,14 +549,21 @@ class ReplicaWorker:
         self._export()  # the VM has its own memory, so it need not wait for this
         return started
 
-    def _boot(self, info: DomainInfo, cause: str, *, permitted: bool) -> GuestStarted | StartFailed:
-        """Boot the guest from the disks of a secondary VM that has ended for this `cause`. There is only one attempt,
-        because an operator or the agent may boot the guest after a failure.
+    def boot(self, info: DomainInfo) -> GuestStarted | StartFailed:
+        """Boot the guest from the volumes that recover_disks() has prepared."""
+        return self._boot(info, boot_failed)
+
+    def _boot(
+        self, info: DomainInfo, failure: Callable[[str], Problem], *, permitted: bool = True
+    ) -> GuestStarted | StartFailed:
+        """Free any replica, and boot the guest from its disks if that is `permitted`. `failure` returns the problem
+        for an error's text. There is only one attempt, because an operator or the agent may boot the guest afterwards.
         """
+        error_text = ""
         try:
             self.free()  # its epoch is older than the volumes
             if permitted:
-                log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
+                log.warning("%s: The guest's memory is lost. Booting the guest from its disks.", self._uuid)
                 # The start gate stores FINISHED, so a boot that fails before it leaves the guest to be relinquished.
                 # But it refuses such a guest in a cluster, and would admit one without disks after a relinquish.
                 if self.failover_log.records.load(self._uuid).awaits_etcd or not info.disks:
@@ -542,10 +571,11 @@ class ReplicaWorker:
                 failpoints.point("secondary.before-boot")
                 return GuestStarted(self._restorer.boot(info), booted=True)
         except (CheckpointdError, OSError) as error:
-            cause = f"{sentence(cause)} Booting the guest has failed: {error}"
-        except Exception:  # noqa: BLE001 - logged
+            error_text = str(error)
+        except Exception as error:  # noqa: BLE001 - logged
             log_bug(self._uuid)
-        self._memory_lost = vm_lost_in_promotion(cause)
+            error_text = repr(error)
+        self._memory_lost = failure(error_text)
         return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
 
     def resume(self) -> GuestStarted | StartFailed:

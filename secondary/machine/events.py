@@ -70,6 +70,7 @@ class HelloReceived:
     needs_setup: bool = False  # disks or a domain have to be opened, so the reply waits for SessionOpened
     lossless: bool = False  # as in the HELLO
     awaits_storage: bool = False  # as in the HELLO
+    has_disks: bool = False  # the ownership record lists a replica of the disks of the engine's domain, in its term
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
     shortage: Problem | None = None  # this host does not have the memory, the CPU or the Xen for a new replica
     arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's
@@ -225,6 +226,8 @@ class HandoverReceived:
     epoch: int
     in_session: bool  # it was sent by the current session's engine
     fault: Fault | None = None  # of the primary's host, if this is a yield
+    session: int = 0
+    position: int | None = None  # as in the HANDOVER
 
 
 @dataclass(frozen=True, slots=True)
@@ -463,6 +466,15 @@ class StartGuest:
 
 
 @dataclass(frozen=True, slots=True)
+class BootGuest:
+    """Boot the guest from its disks, after a handover without a replica of its memory. The result is GuestStarted or
+    StartFailed.
+    """
+
+    request: tuple[Peer, Hello] | None = field(compare=False, repr=False)  # of the HELLO that describes the guest
+
+
+@dataclass(frozen=True, slots=True)
 class ResumeFailover:
     """Complete an interrupted failover, but only if the last acked epoch is certain to be intact."""
 
@@ -488,6 +500,7 @@ Instruction = (
     | SuspendSession
     | RecordWrite
     | StartGuest
+    | BootGuest
     | ResumeFailover
     | LogExitDelay
     | DriverCommand

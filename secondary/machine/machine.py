@@ -17,6 +17,7 @@ arbiter and the stored ownership record direct.
 | standby, engine-lost | peer-lost | the peer timeout expires, or no new engine starts in time | _execute |
 | engine-lost, peer-lost | standby | the primary is reachable again, outside a hold | _on_primary_returned |
 | standby, engine-lost, peer-lost | claiming | the arbiter orders the claim | _claim |
+| waiting, failover-interrupted | claiming | an owner without storage hands the disks over | _on_handover |
 | claiming | claimed | every acked epoch is committed and synced, and the claim is stored | _on_record_stored |
 | claimed | promoting | the stored record shows that the claim has won | _obey |
 | promoting | failed, and back | the start of the guest fails, and is retried | _on_start_failed, _promote |
@@ -71,6 +72,7 @@ GONE_NS = 5_000_000_000
 SHUTDOWN_REQUEST_NS = 500_000_000
 # ns for an owner that does not reply to it to yield the guest instead. Hung storage has failed after 15 s.
 SHUTDOWN_WAIT_NS = 20_000_000_000
+_BEFORE_SESSION = (SecondaryState.WAITING, SecondaryState.FAILOVER_INTERRUPTED)
 
 
 class SecondaryMachine(MachineState):
@@ -309,8 +311,13 @@ class SecondaryMachine(MachineState):
         sender = a.Sender(hello.arbiter, hello.key, hello.term)
         if self.muted or not self.arbiter.admits(self.record, sender, guest_here=hello.guest_here):
             return  # the engine repeats its HELLO
-        if hello.awaits_storage and self.up_to_date.may_be_set and self.session.number is None:
-            return  # any reply would outdate the disks here, which may be the only sound copy
+        if hello.awaits_storage and self.session.number is None:  # the disks here may be the only sound copy
+            if self.up_to_date.may_be_set:
+                return  # any reply would outdate them
+            if hello.has_disks and self.state in _BEFORE_SESSION and not self.arbiter.needs_agent:
+                self.session.refused, self.reason = hello, problems.DISKS_KEPT
+                self._refuse(hello.session, problems.DISKS_KEPT)
+                return
         if hello.storage_stall and self.state is SecondaryState.INVALIDATED and hello.term == self.term:
             self._refuse(hello.session, Problem("storage", hello.storage_stall))  # a session would only block again
             return
@@ -361,6 +368,7 @@ class SecondaryMachine(MachineState):
         self._reported_damage.clear()
         self._report(a.SessionStarted())
         session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
+        session.refused = None
         session.handover = None  # the new engine repeats it, unless it was lost with the run directory
         session.unsent_ack, session.lossless, session.has_last_writes = None, hello.lossless, False
         self.up_to_date.discard_replies()
@@ -511,11 +519,11 @@ class SecondaryMachine(MachineState):
 
     def _on_boot_permitted(self, sender: a.Sender) -> None:
         """Clear the up-to-date flag and abort any full sync, because the guest is about to boot on the sender's host.
-        Frames of the old domain may still be in flight, and must not complete a replica.
+        Messages of the old domain may still be in flight, and must not complete a replica or cause a boot here.
         """
         if self.arbiter.admits(self.record, sender):
             self.up_to_date.clear()
-            if self.state is SecondaryState.SYNCING:
+            if self.state is SecondaryState.SYNCING or (self.session.refused and self.state in _BEFORE_SESSION):
                 self._invalidate(problems.GUEST_RESTARTED)
 
     def _reject_replica(self, reason: Problem) -> None:
@@ -748,6 +756,13 @@ class SecondaryMachine(MachineState):
             else:
                 self.session.handover, self.session.handover_fault = event.epoch, event.fault
                 self._relinquish(event)
+        elif (refused := self.session.refused) and self.state in _BEFORE_SESSION:
+            if event.position is None or event.session != refused.session or self.writing or event.term != self.term:
+                self.session.refused = None  # the reply is DECLINED, so no later HANDOVER of that session may count
+                return
+            session = self.session
+            session.handover, session.handover_fault, session.position = event.epoch, event.fault, event.position
+            self._claim(a.Claim(problems.DISKS_HANDED_OVER, "its primary has handed it over"))
 
     @property
     def _claimed_term(self) -> int:
@@ -826,19 +841,21 @@ class SecondaryMachine(MachineState):
             self._fail(defect, retry_ns=None)
             return
         assert self.claim is not None, "the state is `claiming`"
-        assert self.committed is not None, "a claim requires an acked epoch"
+        epoch = self.committed or self.session.handover
+        assert epoch is not None, "a claim requires an acked epoch"
         fault = self.yielded_for
         self.takeover.reset_attempt()
         self._write(
             ev.StoreClaim(
                 self.term,
-                self.committed,
+                epoch,
                 self.next_epoch,
                 secondary_vm=self.session.needs_overlay,
                 complete=self.claim.complete and not defect,
                 handover=self.handover,
                 proof=self.claim.proof,
                 last_yield=LastYield(fault.resource, self.peer.last_contact_ns) if fault else None,
+                position=self.session.position,
             )
         )
 
@@ -922,7 +939,8 @@ class SecondaryMachine(MachineState):
             if record.is_promotion_cancelled and self.state in STARTING:
                 self._close_session(problems.PROMOTION_CANCELLED)
             return
-        has_claimed_replica = self.state in CLAIMS and self.committed is not None and not self.pending
+        has_copy = self.committed is not None or self.handover
+        has_claimed_replica = self.state in CLAIMS and has_copy and not self.pending
         relinquished = record.cause is Cause.RELINQUISH and self.state is SecondaryState.INVALIDATED
         kept_reason = self.reason if relinquished and not self.failure else None
         self._enter_term(record)
@@ -960,7 +978,9 @@ class SecondaryMachine(MachineState):
         """Start the guest, whatever defect has appeared since the claim: the replica is the only copy of its memory."""
         self._enter(SecondaryState.PROMOTING, reason)
         self.takeover.reset_attempt()
-        if self.committed is None:
+        if self.session.refused:
+            self._emit(ev.BootGuest(self.session.refused.request))
+        elif self.committed is None:
             self._emit(ev.ResumeFailover())
         else:
             self._emit(

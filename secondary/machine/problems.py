@@ -172,7 +172,27 @@ def checkpoint_outdated(lost: Problem) -> Problem:
     )
 
 
-def vm_lost_in_promotion(cause: str) -> Problem:
+DISKS_KEPT = Problem(
+    "disks-kept",
+    "The owner's storage does not respond, so the disks here are kept as they are. If it does not recover, the guest "
+    "is booted from them.",
+    "See `checkpointd runbook disks-kept`.",
+)
+DISKS_HANDED_OVER = Problem("handed-over", "The primary has handed the guest over. It is being booted from its disks.")
+
+
+def boot_failed(error: str) -> Problem:
+    return Problem(
+        "failover-epoch-lost",
+        f"The guest cannot boot from its disks: {sentence(error)}",
+        "Fix the cause, and boot it on this host; the secondary detects it within 10 s. It returns to its former owner "
+        "if the storage there recovers first.",
+    )
+
+
+def vm_lost_in_promotion(cause: str, boot_error: str = "") -> Problem:
+    if boot_error:
+        cause = f"{sentence(cause)} Booting the guest has failed: {boot_error}"
     return Problem(
         "failover-epoch-lost",
         f"The secondary VM cannot be promoted: {sentence(cause)} The guest's memory is lost. Its disks on "

@@ -21,7 +21,7 @@ from checkpointd.util.fitness import NO_EVIDENCE, Fault
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine.events import Instruction, SecondaryEvent, SendAck
+    from checkpointd.secondary.machine.events import HelloReceived, Instruction, SecondaryEvent, SendAck
 
 # ns; retry interval for an interrupted failover. It exceeds RETRY_NS, because an operator has to fix the cause.
 RESUME_RETRY_NS = 10_000_000_000
@@ -62,6 +62,9 @@ class SessionState:
     unsent_ack: SendAck | None = None  # of `acked`; it waits for the journal, or for the up-to-date flag
     handover: int | None = None  # the epoch of an accepted HANDOVER; ends with the session or the replica
     handover_fault: Fault | None = None  # as in that HANDOVER
+    # Before the first session: the last HELLO that was refused with `disks-kept`, and the position in its HANDOVER.
+    refused: HelloReceived | None = None
+    position: int | None = None
     # Epochs that were pending when an invariant failed. Their commit is not awaited, but a failed audit still counts.
     abandoned: list[int] = field(default_factory=list)
     # Replies that wait until the disks of a new session are open, by type. None: replies are sent immediately.
@@ -111,7 +114,7 @@ class SessionState:
         self.output_acked, self.vm_lost, self.boots = False, None, False
 
     def clear_replica(self) -> None:
-        self.committed = self.handover = self.unsent_ack = None
+        self.committed = self.handover = self.unsent_ack = self.refused = self.position = None
         self.supersede_vm()
 
 
@@ -165,8 +168,10 @@ class MachineState:
 
     @property
     def handover(self) -> bool:
-        """Whether the primary has handed the guest over at the replica's epoch."""
-        return self.session.handover is not None and self.session.handover == self.session.replica_epoch
+        """Whether the primary has handed the guest over: at the replica's epoch, or for a boot from the disks."""
+        session = self.session
+        is_at_replica = session.handover is not None and session.handover == session.replica_epoch
+        return is_at_replica or session.position is not None
 
     @property
     def yielded_for(self) -> Fault | None:
@@ -223,8 +228,8 @@ class MachineState:
 
     @property
     def may_promote(self) -> bool:
-        """Whether this host may still start the guest from its memory replica."""
-        return self.has_replica or self.state is SecondaryState.PROMOTING
+        """Whether this host may still start the guest: it has a memory replica, or has begun to take the guest over."""
+        return self.has_replica or self.state in (SecondaryState.CLAIMING, SecondaryState.PROMOTING)
 
     @property
     def has_claimed(self) -> bool:
@@ -265,7 +270,7 @@ class MachineState:
     @property
     def resumes_failover(self) -> bool:
         """Whether this process has to complete an earlier one's failover, and so start the guest without a replica."""
-        return self.state in STARTING and self.committed is None
+        return self.state in STARTING and self.committed is None and not self.handover
 
     @property
     def may_ack_output(self) -> bool:

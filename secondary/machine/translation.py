@@ -6,6 +6,7 @@ from typing import assert_never
 
 from checkpointd.secondary.machine import events as ev
 from checkpointd.wire import messages
+from checkpointd.wire.frames import Header
 
 
 def contact_event(message: messages.Message, session: int, now_ns: int) -> ev.MessageReceived | ev.EngineLostReceived:
@@ -16,6 +17,11 @@ def contact_event(message: messages.Message, session: int, now_ns: int) -> ev.Me
         return ev.MessageReceived(session)
     running = message.guest is messages.GuestCondition.RUNNING
     return ev.EngineLostReceived(session, running, f"the guest is {message.guest}; {message.detail}", now_ns)
+
+
+def handover_event(message: messages.Handover, header: Header, *, in_session: bool) -> ev.HandoverReceived:
+    """Return the event for a HANDOVER of any session. `in_session`: the current session's engine has sent it."""
+    return ev.HandoverReceived(header.term, message.epoch, in_session, message.fault, header.session, message.position)
 
 
 def to_event(message: messages.Message, session: int) -> ev.SecondaryEvent | None:

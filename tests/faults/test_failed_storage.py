@@ -6,7 +6,7 @@ import errno
 import os
 import resource
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,13 +19,13 @@ from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.volume import path_of
-from checkpointd.primary.machine import yield_policy
-from checkpointd.primary.machine.problems import YIELD_UNCONFIRMED
+from checkpointd.primary.machine import machine, yield_policy
+from checkpointd.primary.machine.problems import DISKS_KEPT, YIELD_UNCONFIRMED
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import OK, Evidence, Fitness
 from checkpointd.util.problem import Problem
 from tests.support.harness.processes import until
-from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
+from tests.support.rigs.pair import MS, Engine, Guest, Pair, Secondary, reserved_ports
 from tests.support.rigs.small_file_system import filled, small_file_system
 
 DISK = 8 << 20  # bytes
@@ -159,3 +159,75 @@ def test_guest_that_crashes_before_its_disk_counts_as_hung_continues(
     stall = stall._replace(seconds=io_stall.LIMIT)
     await_move(guest, secondary, engine)
     assert guest.client("after").get("key").value == "value"
+
+
+def lose_volume_and_secondary(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, mode: str, before_write: Callable[[Secondary, Guest], object]
+) -> tuple[Guest, Engine, Callable[[], Secondary]]:
+    """Confirm a write, stop the secondary as a kill would, and fail the owner's volume. Return the guest, its engine,
+    and a function that starts the next secondary and waits until the guest is handed over.
+    """
+    monkeypatch.setattr(machine, "FIRST_RETRY_NS", 10 * MS)
+    ports = reserved_ports()
+    guest, first = pair.guest(disk=DISK), pair.secondary(**ports)
+    engine = pair.engine(guest, first, mode=mode, max_interval=3_600_000 * MS)
+    engine.wait("protected")
+    driver, client = first.driver(guest), guest.client("before")
+    until(lambda: mode == "remus" or driver._colo.machine.ready, "the secondary VM")
+    before_write(first, guest)
+    client.set("key", "confirmed")
+    client.save("key")
+    first.stop_without_waiting()
+    first.stop()
+    monkeypatch.setattr(engine.domain.disks, "io_error", lambda: volume_problem("the volume", errno.EIO))
+    until(lambda: engine.machine.keeps_replica, "the owner's fault")
+
+    def restart() -> Secondary:
+        second = pair.secondary(**ports)
+        until(lambda: engine.machine.reason is DISKS_KEPT, "the refusal")
+        assert engine.domain.output.stats().buffering
+        monkeypatch.setattr(io_stall, "RECOVERY", 0)
+        return second
+
+    return guest, engine, restart
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["remus", "colo"])
+def test_restarted_secondary_boots_the_guest_with_its_confirmed_writes(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    guest, engine, restart = lose_volume_and_secondary(pair, monkeypatch, mode, lambda *_: None)
+    secondary = restart()
+    assert "booted from its disks" in str(secondary.wait(guest, "active").reason)
+    assert b"confirmed" in secondary.volume(guest).read_bytes()
+    guest.client("after").set("key", "again")
+    assert engine.wait("stopped").reason.code == "switched-over"
+
+
+@pytest.mark.slow
+def test_restarted_secondary_that_was_rolled_back_returns_the_guest(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The ownership record is left in place, because it has not changed since the snapshot."""
+    snapshot: dict[Path, bytes] = {}
+
+    def files(guest: Guest) -> list[Path]:
+        found = (pair.directory / "state/embedded/secondary").rglob(f"{guest.info.uuid}*")
+        return [path for path in found if path.is_file() and f"{guest.info.uuid}.json" not in path.name]
+
+    def take_snapshot(secondary: Secondary, guest: Guest) -> None:
+        until(lambda: not secondary.driver(guest).worker.disks.needs_sync, "the flush")
+        snapshot.update({path: path.read_bytes() for path in (secondary.volume(guest), *files(guest))})
+
+    guest, engine, restart = lose_volume_and_secondary(pair, monkeypatch, "remus", take_snapshot)
+    for path in set(files(guest)) - set(snapshot):
+        path.unlink()
+    for path, content in snapshot.items():
+        path.write_bytes(content)
+    secondary = restart()
+    until(lambda: "The secondary reports" in str(engine.machine.reason), "the failed claim")
+    assert "rolled back" in secondary.alarm(guest)
+    monkeypatch.setattr(engine.domain.disks, "io_error", lambda: None)
+    assert guest.client("after").get("key").value == "confirmed"
+    assert "active" not in secondary.states

@@ -61,6 +61,7 @@ def test_standby_without_which_the_owner_has_continued_is_excused(mode: str) -> 
         ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 17),
         ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 4),
         ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 11),
+        ("pair", bugs.release_output_to_a_restarted_secondary, "liveness", 2),
         ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 916),
         ("cluster", bugs.remove_the_standby_when_the_engine_dies, "liveness", 60),
         ("cluster", bugs.outdate_the_standby_of_an_owner_without_storage, "liveness", 167),
@@ -865,17 +866,6 @@ def test_rebooting_guest_waits_for_a_lost_standby_only_after_an_io_error(fault: 
         "guest a reboot; wait 6; power-off b"
     )
     assert outcome(Cluster(), commands)[0] == expected
-
-
-def test_restarted_secondary_of_a_pair_cannot_tell_whether_its_disks_are_current() -> None:
-    world = Pair()
-    standby = world.host("b")
-    apply_all(world, "storage a hangs; wait 1.6; kill b secondary; drop Epoch; wait 5; cut a - b; wait 5")
-    assert world.oracles.is_current(standby.disk)
-    before = standby.record, standby.disk, standby.journal_epoch
-    apply_all(world, "storage a works; wait 5")
-    assert not world.oracles.is_current(standby.disk)
-    assert (standby.record, standby.disk, standby.journal_epoch) == before
 
 
 def test_guest_that_has_received_errors_waits_for_the_standbys_state_directory() -> None:

@@ -37,6 +37,7 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.units import SECOND
+from checkpointd.devices.block import io_stall
 from checkpointd.ha.containment import is_ahead
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
@@ -54,8 +55,7 @@ HUNG_LIMIT: Final = 10 * SECOND
 PROCESS_LIMIT: Final = 60 * SECOND
 # For a guest without its device model to be handed over. That includes the primary's longest delay before a retry.
 YIELD_LIMIT: Final = 90 * SECOND
-# For an owner's storage to recover, before the guest boots on another host. Hung storage has failed after half of this.
-STORAGE_LIMIT: Final = 30 * SECOND
+STORAGE_LIMIT: Final = io_stall.RECOVERY * SECOND  # hung storage has failed after half of this
 SHUTDOWN_LIMIT: Final = 600 * SECOND  # for a guest to power off; systemd allows each of its services 90 s
 SHUTDOWN_REPEAT: Final = 30 * SECOND  # between two requests for that; a guest that is booting may miss one
 ENGINE_STARTS_MAX: Final = 3  # in one term without reaching protection; then the standby may be the cause

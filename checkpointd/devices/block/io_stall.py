@@ -19,6 +19,8 @@ SLOW: Final = 5.0
 WAITING: Final = 1.0
 # s for which clients wait for one host's storage while the other host's responds. The guest then leaves that storage.
 CLIENT_WAIT: Final = 3.0
+# s for an owner's failed storage to recover, before the guest loses its memory by a boot on the standby.
+RECOVERY: Final = 30
 HINT: Final = (
     "Check for a full thin pool (`lvs`), a suspended volume (`dmsetup info`), a frozen file system or a lost storage "
     "path (`dmesg`)."

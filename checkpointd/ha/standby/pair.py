@@ -75,7 +75,7 @@ class PairStandbyArbiter:
 
     needs_fence = True
     needs_agent = False
-    boots_from_disks = False  # that is left to an operator
+    boots_from_disks = False  # only at the request of the owner's engine, which has the evidence
 
     def __init__(self, policy: FailoverPolicy) -> None:
         self.step = FenceStep.NONE

@@ -54,6 +54,7 @@ class StoreClaim:
     handover: bool = False
     proof: str = ""
     last_yield: LastYield | None = None  # see Ownership
+    position: int | None = None  # without a replica of the memory: recover the disks, which must have this epoch
 
     def apply(self, record: Ownership, boot_id: str) -> Ownership:
         """Return `record` with this host's claim added, or unchanged if it is already in a later term.

@@ -346,6 +346,11 @@ def keep_a_guest_whose_start_is_blocked(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Step, "_can_take_back", lambda *_: False)
 
 
+def release_output_to_a_restarted_secondary(patch: pytest.MonkeyPatch) -> None:
+    """A pair's owner continues on failed storage, and so outdates the only sound disks."""
+    patch.setattr(PrimaryMachine, "awaits_storage", False)
+
+
 def trust_an_unsynced_intent(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(host.Store, "sync", lambda _: None)
 

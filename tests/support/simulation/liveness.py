@@ -73,6 +73,11 @@ FAULTS = {
     "pair": (
         *SHARED,
         Fault(2, "switchover {running}"),
+        Fault(
+            3,
+            "storage {running} {storage}; wait 1.6; power-off {standby}; wait {seconds}; power-on {standby}",
+            "storage {running} works",
+        ),
         Fault(1, "fence-of {host} fails", "fence-of {host} works"),
         # The standby's takeover fails or hangs.
         Fault(2, f"power-off {{running}}; toolstack {{standby}} fails; {_OWNER_RETURNS}", "toolstack {standby} works"),
@@ -170,6 +175,9 @@ class LivenessOracle:
         self._since_ns = dict.fromkeys(world.hosts, -DISTURBANCE_NS)  # the last sample at which each host could not
         self._current: list[Host] = []  # those of them that had every confirmed write
         self._wasted: list[Host] = []  # those that were then given up by an owner whose storage has not worked since
+        self._in_session_ns: dict[
+            Host, int
+        ] = {}  # the last sample at which a pair's standby had a replica and a session
         self._secondaries: dict[Host, object] = {}  # the processes at that sample
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
         self._left_behind: set[Host] = set()  # another has run the guest with open output since they were standbys
@@ -379,19 +387,29 @@ class LivenessOracle:
         self._current = [host for host in standbys if world.oracles.is_current(host.promotable_replica())]
         if any(host.domain and host.storage == "works" for host in world.hosts):
             self._wasted = []
+        for host in standbys:
+            if isinstance(host, PairHost) and host.other.engine and host.other.engine.peer_process is host.secondary:
+                self._in_session_ns[host] = world.now
+        self._wasted = [host for host in self._wasted if not self._is_unproven(host)]
         self._standbys, self._secondaries = standbys, {host: host.secondary for host in world.hosts}
         self._dropped = [host for host in self._dropped if host not in standbys and world.oracles.is_current(host.disk)]
 
     def _has_lost_secondary(self, host: Host) -> bool:
         return host.secondary is None or host.secondary is not self._secondaries[host]
 
+    def _is_unproven(self, host: Host) -> bool:
+        """Return whether a pair's standby has lost its secondary, and its owner the last engine that had a session with
+        that. No other process had evidence that the standby's disks have every confirmed write.
+        """
+        if not isinstance(host, PairHost):
+            return False
+        return min(host.secondary_lost_ns, host.other.engine_lost_ns) >= self._in_session_ns.get(host, 0)
+
     def _is_only_sound_copy(self, standby: Host) -> bool:
         """Return whether the owner's storage has failed, so that it could serve no client without this standby."""
         world = self._world
         if any(each.is_kept_off for each in world.hosts) or standby not in self._current:
             return False  # an operator has overridden it, or it was rolled back
-        if isinstance(standby, PairHost) and self._has_lost_secondary(standby):
-            return False  # a pair has no record that its disks are up to date
         owners = (each for each in world.hosts if each.powered and each.store.durable.is_owner and each is not standby)
         failed = (each for each in owners if each.storage != "works" and each.record.term >= standby.record.term)
         return any(world.now - each.storage_since_ns >= DETECTION_NS for each in failed)
@@ -426,7 +444,7 @@ class LivenessOracle:
 
 
 def _start_in_pair(host: PairHost, second: int) -> None:
-    """Follow the runbook for a guest that is down, because no daemon of a pair boots one: run `xl create`, or
+    """Follow the runbook for a guest that is down, because a pair has no agent that boots one: run `xl create`, or
     `switchover` on a host that cannot run the guest. Neither is an override.
     """
     is_promoting = host.secondary is not None and host.secondary.acked is not None

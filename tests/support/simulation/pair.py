@@ -133,6 +133,7 @@ class PairHost(Host):
         self.switch = PowerSwitch(self)
         self.primary_due_ns: int | None = None  # when the primary is restarted; None: only by an operator
         self._secondary_due_ns = 0
+        self.engine_lost_ns = self.secondary_lost_ns = -1  # when that process was last killed, or lost its power
 
     @property
     def other(self) -> PairHost:
@@ -151,9 +152,11 @@ class PairHost(Host):
     def power_off(self) -> None:
         super().power_off()
         self.primary_due_ns = None
+        self.engine_lost_ns = self.secondary_lost_ns = self.world.now
 
     def kill_secondary(self) -> None:
         super().kill_secondary()
+        self.secondary_lost_ns = self.world.now
         self._secondary_due_ns = self.world.now + RESTART_NS
 
     def tick(self) -> None:
@@ -252,6 +255,7 @@ class PairEngine(primary.Engine):
 
     def crash(self) -> None:
         super().crash()
+        self.host.engine_lost_ns = self.loop.now
         self.host.restart_primary()
 
     def on_exit(self, status: ExitStatus) -> None:

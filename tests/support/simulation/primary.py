@@ -146,6 +146,8 @@ class Engine(Process):
         self._peer_fitness = NO_EVIDENCE
         self._standby_ready = False
         self._synced_epoch = 0  # in the last HEARTBEAT_ACK
+        self._acked: Data | None = None  # the session's last acknowledged epoch
+        self._changed_epoch = 0  # as DiskCapture.position
         self._suspend_state = SuspendState.RUNNING
         self._record = host.record
         self._hello_due_ns: int | None = 0  # None: it is answered
@@ -362,11 +364,15 @@ class Engine(Process):
                     self._sending = None
             case e.ReleaseOutput(closed):
                 host.release(domain, closed)
-            case e.ClearDirty(_, epoch):
-                self._sending = None
+            case e.ClearDirty(arena, epoch):
+                self._sending, before, self._acked = None, self._acked, self._arenas[arena][1]
+                if before not in (None, self._acked):
+                    self._changed_epoch = epoch
                 if self.colo:
                     self.colo.policy.acked(epoch, 0, self.loop.now)
-            case e.StartFullSync() | e.Alarm() | e.Warn():
+            case e.StartFullSync():
+                self._acked = None
+            case e.Alarm() | e.Warn():
                 pass
             case _ if isinstance(step, e.Request):
                 self._send(translation.to_message(step, UUID))
@@ -386,7 +392,7 @@ class Engine(Process):
                 )
                 domain.handover = StoredHandover(self._record.domain, self._record.generations, epoch, fault)
                 host.pause(domain)
-                return e.HandoverStored(epoch)
+                return e.HandoverStored(epoch, max(self._changed_epoch, self._synced_epoch))
             case e.ClearHandover():
                 domain.handover = None
             case e.PauseGuest():

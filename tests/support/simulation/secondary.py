@@ -42,7 +42,7 @@ from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.server import Peer, ReplicationServer
 from tests.support.simulation.colo import SecondaryVm
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
-from tests.support.simulation.host import NAME, UNREACHABLE, UUID, Host
+from tests.support.simulation.host import FAULT, NAME, UNREACHABLE, UUID, Host
 from tests.support.simulation.oracles import Data
 
 POLICY = FailoverPolicy(engine_restart_ns=15 * SECOND, late_fence_ns=5 * SECOND)  # the defaults
@@ -199,9 +199,12 @@ class Secondary(Process):
         self.handle(self.connections.on_hello(peer, hello, self.host.record, guest_here=here))
 
     def on_handover(self, peer: Peer, session: int, term: int, handover: m.Handover) -> None:
-        epoch = handover.epoch
-        self.handle(ev.HandoverReceived(term, epoch, self.connections.owns(peer.key, session, term), handover.fault))
-        if self._switchover.on_handover(peer, Header(Kind.HANDOVER, session, term, epoch)):
+        header, in_session = (
+            Header(Kind.HANDOVER, session, term, handover.epoch),
+            self.connections.owns(peer.key, session, term),
+        )
+        self.handle(translation.handover_event(handover, header, in_session=in_session))
+        if self._switchover.on_handover(peer, header):
             return
         if reply := reply_from_record(self.host.store, self.host.record, term, guest_here=self.host.domain is not None):
             self.send(peer, reply, session=session, term=term)
@@ -312,6 +315,8 @@ class Secondary(Process):
             case ev.StartGuest():
                 term = self.machine.term
                 self.replica_thread.submit(lambda: self._promote(term))
+            case ev.BootGuest():
+                self.replica_thread.submit(self._boot)
             case ev.ResumeFailover():
                 self.replica_thread.submit(self._resume_failover)
             case ev.ClearFailoverRecord():
@@ -375,6 +380,10 @@ class Secondary(Process):
             if self.host.storage != "works":
                 self.post(ev.RecordFailed(write, "The volume cannot be synced.", self.loop.now))
                 return
+            is_behind = write.position and self.host.journal_epoch < EpochId(write.term, write.position)
+            if write.position is not None and (self.host.disk is None or is_behind):
+                self.post(ev.RecordFailed(write, "The disks are not current.", self.loop.now))
+                return
             self.host.world.oracles.overridden |= self.machine.overridden and not write.complete
             self.sync_disks()
         if write == self.machine.writing:
@@ -416,6 +425,16 @@ class Secondary(Process):
         host.run_domain(info, self._memory, "resumes from the replica")
         self._memory = self.acked = None
         return ev.GuestStarted(info.domid)
+
+    def _boot(self) -> Iterator[float]:
+        host = self.host
+        while host.storage == "hangs":
+            yield TICK
+        if refusal := FAULT if host.start_fails else host.boot():
+            self.post(ev.StartFailed(str(refusal), self.loop.now, memory_lost=refusal))
+        else:
+            assert host.domain is not None
+            self.post(ev.GuestStarted(host.domain.info.domid, booted=True))
 
     def _resume_failover(self) -> None:
         """The replica has died with the last process, so only a domain that already runs completes the failover."""

@@ -157,6 +157,19 @@ def pair_both_vms_lost(site: Site) -> None:
         site.served_by(b, booted=True)
 
 
+@step(after=pair_protect)
+def pair_disk_and_secondary_lost(site: Site) -> None:
+    """The owner's volume fails while the secondary is dead. The next secondary boots the guest with every commit."""
+    a, b = site.a, site.b
+    with a.logs("-> disconnected"):
+        b.run(f"systemctl kill --signal KILL --kill-whom all {SECONDARY}; systemctl stop {SECONDARY}")
+    with a.logs("Input/output error"):
+        a.run("dmsetup wipe_table --force vg-web")
+    with a.logs("The guest now runs on"), b.logs("Booting the guest from its disks"):
+        b.run(f"systemctl start {SECONDARY}")
+        site.served_by(b, booted=True)
+
+
 @step(after=pair_prepare)
 def pair_takeover_fails(site: Site) -> None:
     """A secondary that cannot start the guest returns it to the rebooted owner, which boots and protects it."""

@@ -48,6 +48,7 @@ REVIEWED = {
         "cluster.local.final_disks": "recover",
         "cluster.local.replica_claim": "recover",
         "secondary.disk.recovery": "DiskStore OverlayFile SpoolFile UndoFile open_exclusively open_exclusively",
+        "secondary.guest.worker": "recover",
         "secondary.learners": "recover",
     },
     "It checks the proof against each open volume before it creates the store, and copies the journal to resize it.": {

@@ -76,6 +76,17 @@ def test_empty_part_frees_no_records_of_earlier_part(guest: FakeDisks) -> None:
     assert written(disk_capture, 0) == [(0, 0, b"a" * BLOCK)]
 
 
+def test_position_is_the_last_acked_epoch_with_a_write_in_any_part(guest: FakeDisks) -> None:
+    disk_capture = synced_capture(guest)
+    guest.write(0, 0, b"a" * BLOCK)
+    for epoch in (None, 1, 2):  # a pre-copy part has the write
+        disk_capture.take(0, KEY, epoch and guest.write_log.close_epoch(), epoch)
+        disk_capture.release(0)
+    guest.write(0, 0, b"b" * BLOCK)
+    disk_capture.take(0, KEY, guest.write_log.close_epoch(), 3)
+    assert disk_capture.position == 1
+
+
 def test_final_parts_have_one_resume_point_per_second(guest: FakeDisks) -> None:
     disk_capture, with_point = synced_capture(guest), []
     for epoch in range(1, 251):

@@ -1,0 +1,92 @@
+"""A pair's secondary loses its replica of the memory while the owner's storage has failed (docs/design/switchover.md,
+"A restarted secondary").
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.simulation.event_loop import TICK
+from tests.support.simulation.liveness import Excuse, LivenessOracle
+from tests.support.simulation.pair import Pair
+from tests.support.simulation.schedules import apply_all
+
+FAULTS = ["fails", "hangs"]
+RESTARTS = [
+    "wait 1.6; kill b secondary",
+    "wait 1.6; power-off b; wait 40; power-on b",
+    "wait 1.6; kill b secondary; wait 5; kill b secondary; wait 20; kill b secondary",
+    "wait 1.6; drop Handover; wait 4; kill b secondary; deliver Handover",
+    "wait 1.6; cut a - b; kill b secondary; wait 60; reconnect a - b",
+]
+KEPT = "storage a hangs; wait 1.6; kill b secondary; wait 5"  # b has refused the session
+
+
+def run(commands: str) -> Pair:
+    world = Pair()
+    with world.reporting(commands):
+        apply_all(world, f"on-peer-loss fence; {commands}")
+    return world
+
+
+def boots(world: Pair) -> list[str]:
+    return [each.split()[-3] for each in world.history if each.endswith("guest boots")]
+
+
+@pytest.mark.parametrize("client", ["active", "idle"])
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("restart", RESTARTS)
+def test_standby_boots_the_guest_without_an_operator(client: str, fault: str, restart: str) -> None:
+    world = run(f"wait 1; client {client}; storage a {fault}; {restart}; wait 50; client active")
+    assert (world.serving(1), boots(world), world.host("a").domain) == ([world.host("b")], ["b:"], None)
+    world.apply("recover")
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_guest_keeps_its_memory_if_the_storage_recovers_in_time(fault: str) -> None:
+    world = run(f"client idle; storage a {fault}; wait 1.6; kill b secondary; wait 25; storage a works; wait 2")
+    world.apply("client active")
+    assert (world.serving(1), boots(world)) == ([world.host("a")], [])
+
+
+@pytest.mark.parametrize("fault", ["toolstack b fails", "storage b fails", "storage b hangs"])
+def test_guest_that_the_standby_cannot_boot_resumes_once_the_owners_storage_works(fault: str) -> None:
+    world = run(f"{KEPT}; {fault}; wait 60; storage a works; wait 70")
+    assert (world.serving(1), boots(world)) == ([world.host("a")], [])
+
+
+def test_handover_that_arrives_after_the_storage_has_recovered_is_declined() -> None:
+    world = run(KEPT)
+    apply_all(world, "drop Handover; wait 50")
+    assert world.host("a").domain.held
+    apply_all(world, "storage a works; wait 1; deliver Handover; wait 5")
+    assert (world.serving(1), boots(world)) == ([world.host("a")], [])
+
+
+def test_standby_that_was_rolled_back_by_one_write_does_not_boot_the_guest() -> None:
+    world = run("wait 1")
+    standby = world.host("b")
+    snapshot = standby.disk, standby.journal_epoch
+    apply_all(world, f"wait {TICK}; storage a hangs; power-off b; wait 1.6")
+    assert not world.oracles.is_current(snapshot[0])
+    standby.disk, standby.journal_epoch = snapshot
+    apply_all(world, "power-on b; wait 90; storage a works; wait 5")
+    assert (world.serving(1), boots(world)) == ([world.host("a")], [])
+
+
+def test_owner_that_has_released_output_without_the_standby_does_not_hand_its_disks_over() -> None:
+    world = run("kill b secondary; drop Epoch; wait 3; storage a hangs; wait 1.6; kill b secondary; wait 90")
+    assert (boots(world), world.host("a").domain.held) == ([], False)
+
+
+def test_engine_that_has_had_no_session_has_no_evidence_about_the_standbys_disks() -> None:
+    world = Pair()
+    oracle = LivenessOracle(world)
+    apply_all(world, f"{KEPT}; kill a engine")
+    assert oracle.check() == Excuse.OUTDATED.name
+    assert not world.host("a").domain.buffering
+
+
+def test_engine_that_has_found_the_replica_hands_the_disks_over() -> None:
+    world = run("storage a hangs; kill a engine; drop SwitchoverRequest; wait 2.5; kill b secondary; wait 50")
+    assert (world.serving(1), boots(world)) == ([world.host("b")], ["b:"])
