@@ -20,7 +20,8 @@ A disk can be removed from the guest, and then its volumes stay behind. So each 
 A failover is the same with either arbiter (term.py): the standby stores claimed(), and then adopted() of the next term.
 If the guest cannot start, promotion_cancelled() and a further term relinquish it to the former owner.
 
-No generation begins while a cluster's guest is stopped. So two copies with the same complete_generation are equal.
+No generation begins while a cluster's guest is stopped, and that of a boot begins only when the start gate admits it.
+So two copies with the same complete_generation are equal, and a record shows whether the guest has booted.
 A pair moves a stopped guest by an offline switchover: the owner stores offered_to(), and its peer then stores
 took_over_offline().
 """
@@ -39,7 +40,7 @@ from typing import Final
 
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.write_evidence import ContentId
-from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
+from checkpointd.ha.term import BEFORE_BOOT, THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind, DiskLineage
 from checkpointd.util.errors import OwnershipError
@@ -301,13 +302,20 @@ class Ownership:
         The result is meaningful only for a guest that does not run here.
         """
         is_known = self.copy is (Copy.CURRENT if self.is_owner else Copy.STALE) and not self.has_replica
-        is_partial = any(each.content is VolumeContent.REPLICA for each in self.volumes)
-        return self.generations[-1] if self.generations and is_known and not is_partial else ""
+        # A replica keeps the generation of a clean shutdown until the next session, even if it is no longer final.
+        last = "".join(self.generations[-1:])
+        is_partial = any(each.content is VolumeContent.REPLICA and each.generation != last for each in self.volumes)
+        return last if is_known and not is_partial else ""
 
     @property
     def base_generation(self) -> str:
         """As `complete_generation`, but without the generation of a failover whose guest has never run here."""
-        return "".join(self.failover.generations[-1:]) if self.failover and self.never_ran else self.complete_generation
+        return "".join(self._inherited[-1:]) if self.never_ran else self.complete_generation
+
+    @property
+    def _inherited(self) -> tuple[str, ...]:
+        """The generations of the replica from which this host has taken the guest over. Valid only if `never_ran`."""
+        return self.failover.generations if self.failover else self.generations[:-1]
 
     @property
     def is_owner(self) -> bool:
@@ -349,9 +357,15 @@ class Ownership:
 
     @property
     def never_ran(self) -> bool:
-        """Whether a failover has made this host the owner, and the guest has not run here since."""
-        failover = self.failover
-        return failover is not None and failover.is_of(self) and failover.phase is not FailoverPhase.FINISHED
+        """Whether a failover has made this host the owner, and the guest has not run here since.
+
+        In the failover's term, its record shows that. In a cluster's later terms the generations do: only that of the
+        failover follows the former owner's, until the start gate admits a boot or an operator changes this copy.
+        """
+        if failover := self.failover:
+            return failover.is_of(self) and failover.phase is not FailoverPhase.FINISHED
+        may_return = self.is_owner and self.previous is not None and self.cause in BEFORE_BOOT
+        return may_return and self.generations[-2:-1] == (self.generation,)
 
     @property
     def awaits_first_boot(self) -> bool:
@@ -364,7 +378,8 @@ class Ownership:
     @property
     def awaits_etcd(self) -> bool:
         """Whether etcd may still apply a claim or a relinquish of this host. Until then its copy must stay as it is."""
-        return self.arbiter is ArbiterKind.CLUSTER and (self.has_claim or self.never_ran)
+        is_undecided = self.never_ran and (self.failover is not None or self.intent > self.term)
+        return self.arbiter is ArbiterKind.CLUSTER and (self.has_claim or is_undecided)
 
     def yield_since_boot(self, boot_id: str) -> LastYield | None:
         """Return the last yield of the guest to this host; None: there was none in the host's boot `boot_id`."""
@@ -720,7 +735,8 @@ class Ownership:
             new = self._promoted(record, self.failover)
         else:
             new = self._as_owner(record)
-        if record.generation and record.generation == self.complete_generation:
+        is_taken_over = record.previous is not None and record.cause in BEFORE_BOOT  # perhaps from a partial replica
+        if record.generation and record.generation == self.complete_generation and not is_taken_over:
             new = replace(new, unbuffered=False)  # another host has every write of this copy
         return replace(new._with_term_record(record), host=host, peer=peer, replicated=False)
 
@@ -746,7 +762,7 @@ class Ownership:
         else:  # the volumes of a former owner have all writes, unless a session has overwritten them since
             returned = record.cause in (Cause.RELINQUISH, Cause.FORCED)
             current = returned and self.copy is Copy.STALE and not self.replicas and bool(self.generations)
-        if current and record.is_stopped:
+        if current and record.cause in BEFORE_BOOT:
             new = replace(self, copy=Copy.CURRENT)
         elif current:
             new = self._next_generation(inherit=True, override=record.cause is Cause.FORCED)
@@ -755,9 +771,9 @@ class Ownership:
         return replace(new, promoted=False, failover=None, has_replica=False)
 
     def _as_other_host(self, *, is_stopped: bool = False) -> Ownership:
-        if self.failover and self.never_ran:  # the volumes are a replica again, which the owner may overwrite
+        if self.never_ran:  # the volumes are a replica again, which the owner may overwrite
             volumes = self._relabel((VolumeContent.GUEST,), VolumeContent.REPLICA, generation="")
-            new = replace(self, generations=self.failover.generations, since=0.0, domain="", volumes=volumes)
+            new = replace(self, generations=self._inherited, since=0.0, domain="", volumes=volumes)
         elif is_stopped:
             new = self
         else:

@@ -40,6 +40,10 @@ class Cause(StrEnum):
     FORCED = "forced"  # an operator's override
 
 
+# The causes of terms that begin without a domain. In them only the start gate begins a generation (ownership.py).
+BEFORE_BOOT: Final = (Cause.BOOT, Cause.STOP)
+
+
 @serializable
 @dataclass(frozen=True, slots=True)
 class TermRecord:
@@ -49,8 +53,12 @@ class TermRecord:
     owner: HostId
     standby: HostId | None
     cause: Cause
-    previous: HostId | None = None  # after a failover or switchover: the former owner, to which it can be relinquished
-    generation: str = ""  # of a stopped guest: the one of which the hosts in this record have all writes (ownership.py)
+    # The former owner, to which the guest can be relinquished: in the term of a failover or switchover, and in each
+    # later one without a standby that begins before the guest has run on the new owner.
+    previous: HostId | None = None
+    # In those later terms, the last generation of `previous`. Otherwise, if the guest is stopped, the generation of
+    # which the hosts in this record have all writes (ownership.py).
+    generation: str = ""
 
     @property
     def is_stopped(self) -> bool:

@@ -185,7 +185,9 @@ def test_start_that_is_withdrawn_during_the_boot_leaves_guest_stopped() -> None:
 
 
 def test_withdrawn_start_does_not_boot_later() -> None:
-    world = after("stop-guest; wait 8; toolstack a fails; start-guest; wait 12")
+    world = after(
+        "stop-guest; wait 8; toolstack a fails; start-guest; until etcd: term 6, owner a, standby none (stop)"
+    )
     world.etcd.spec = lifecycle.withdraw_start(world.etcd.read().guests[UUID])
     apply_all(world, "wait 2; toolstack a works")
     assert world.serving(30) == []

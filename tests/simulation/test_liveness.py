@@ -67,6 +67,7 @@ def test_standby_without_which_the_owner_has_continued_is_excused(mode: str) -> 
         ("cluster", bugs.outdate_the_standby_of_an_owner_without_storage, "liveness", 167),
         ("cluster", bugs.invalidate_the_replica_while_both_disks_hang, "liveness", 95),
         ("cluster", bugs.keep_a_guest_whose_start_is_blocked, "liveness", 14),
+        ("cluster", bugs.keep_a_guest_in_the_term_of_its_boot, "liveness", 0),
     ],
 )
 def test_planted_bug_is_found_by_random_permanent_faults(
@@ -198,9 +199,14 @@ def test_rollback_is_injected_only_if_the_owner_could_store_a_position(commands:
     assert ("b: rolled back" in world.history) == is_injected
 
 
-def test_older_disks_that_have_not_booted_yet_do_not_boot_beside_the_newer_ones() -> None:
+def test_older_disks_that_have_not_booted_yet_leave_the_guest_to_the_newer_ones() -> None:
+    commands = f"{ROLLED_BACK}; toolstack b fails; power-on b; wait 30; power-on a; wait 5; toolstack b works"
+    assert outcome(Cluster(), f"{commands}; power-on c") == ("serves", ["a: guest boots"])
+
+
+def test_older_disks_that_have_not_booted_yet_do_not_boot_beside_newer_ones_that_have_failed() -> None:
     world = Cluster()
-    apply_all(world, f"{ROLLED_BACK}; toolstack b fails; power-on b; wait 30; power-on a; wait 5")
+    apply_all(world, f"{ROLLED_BACK}; toolstack b fails; power-on b; wait 30; storage a fails; power-on a; wait 5")
     apply_all(world, "toolstack b works; power-on c; wait 30")
     assert world.host("b").problem == "split-brain"
     world.apply("recover")
@@ -656,8 +662,93 @@ def test_cluster_returns_a_guest_to_storage_that_works_again_after_an_error(faul
     assert outcome(Cluster(), commands) == ("serves", [])
 
 
-def test_cluster_moves_the_disks_of_a_guest_that_its_standby_can_neither_resume_nor_boot() -> None:
-    assert outcome(Cluster(), "power-off a; toolstack b fails; wait 5; power-on a")[0] == "serves"
+def test_cluster_returns_a_guest_that_its_standby_can_neither_resume_nor_boot() -> None:
+    assert outcome(Cluster(), "power-off a; toolstack b fails; wait 5; power-on a") == ("serves", ["a: guest boots"])
+
+
+WITHOUT_MEMORY = "power-off a; kill b secondary"
+BOOT_TERM = "until-boot-term-of b"
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    ("before", "then"),
+    [
+        (f"{WITHOUT_MEMORY}; until b: owner in term 3", "power-on a"),
+        (f"{WITHOUT_MEMORY}; {BOOT_TERM}", "power-on a"),
+        (f"{WITHOUT_MEMORY}; until b: owner in term 4", "power-on a"),
+        (f"{WITHOUT_MEMORY}; {BOOT_TERM}", "wait 200; power-on a"),
+        (f"{WITHOUT_MEMORY}; {BOOT_TERM}", "power-off b; power-on b; power-on a"),
+        (f"{WITHOUT_MEMORY}; {BOOT_TERM}", "wait 1; power-off b; power-on b; wait 30; power-on a"),
+        (f"{WITHOUT_MEMORY}; {BOOT_TERM}", "wait 1; kill b agent; power-on a"),
+        (f"power-off a; toolstack b fails; {BOOT_TERM}", "power-on a"),
+        (f"power-off a; toolstack b fails; {BOOT_TERM}; wait 5", "power-on a"),
+        ("power-off a; toolstack b fails; until etcd: term 5, owner b, standby none (stop)", "power-on a"),
+    ],
+)
+def test_cluster_returns_a_guest_whose_new_owner_loses_its_storage_before_the_first_boot(
+    before: str, fault: str, then: str
+) -> None:
+    world, commands = Cluster(), f"{before}; storage b {fault}; {then}"
+    assert outcome(world, commands) == ("serves", ["a: guest boots"])
+    with world.reporting(commands):  # the boot that has hung continues, and must not start a second copy
+        apply_all(world, "storage b works; toolstack b works; wait 5; recover")
+    assert "b: guest boots" not in world.history
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_former_owner_keeps_its_domain_until_the_first_boot_is_admitted(fault: str) -> None:
+    commands = f"cut a - all; toolstack b fails; {BOOT_TERM}; storage b {fault}; reconnect a - all"
+    world = Cluster()
+    result, starts = outcome(world, commands)
+    assert (result, starts[1:], bool(world.host("a").domain)) == ("serves", [], True)
+    assert "a: guest destroyed" not in world.history
+
+
+@pytest.mark.parametrize("then", ["wait 0", "kill b agent; start-agent b", "power-off b; power-on b", "power-off a"])
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_boot_is_not_admitted_while_a_relinquish_may_still_be_applied(fault: str, then: str) -> None:
+    world = Cluster()
+    new_owner = world.host("b")
+    apply_all(world, f"{WITHOUT_MEMORY}; until b: owner in term 4; storage b {fault}; power-on a; etcd-takes 15")
+    assert world.run(90, lambda: world.etcd.pending)
+    apply_all(world, f"etcd-takes 0; {then}; storage b works; xl-create b")
+    assert new_owner.domain is None
+    result, starts = outcome(world, "wait 20")
+    assert (result, len(starts)) == ("serves", 1)
+
+
+def test_planted_boot_during_a_relinquish_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    bugs.boot_while_a_relinquish_is_in_flight(monkeypatch)
+    world = Cluster()
+    apply_all(world, f"{WITHOUT_MEMORY}; until b: owner in term 4; storage b fails; power-on a; etcd-takes 15")
+    assert world.run(90, lambda: world.etcd.pending)
+    with pytest.raises(ViolationError, match=r"two copies|lost write"):
+        apply_all(world, "storage b works; xl-create b; cut b - all; wait 60")
+
+
+def test_guest_that_has_booted_on_its_new_owner_is_not_returned() -> None:
+    commands = f"client idle; wait 1; drain c; {WITHOUT_MEMORY}; until b: guest boots"
+    commands += "; storage b fails; guest b crash; power-on a"
+    assert outcome(Cluster(), commands) == (Excuse.OUTDATED.name, ["b: guest boots"])
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize(
+    ("move", "owner", "other"), [("wait 0", "a", "b"), ("switchover-to b; wait 10", "b", "a")], ids=["stays", "moves"]
+)
+def test_stopped_guest_boots_from_its_second_copy_if_the_storage_fails_in_the_term_of_its_boot(
+    move: str, owner: str, other: str, fault: str
+) -> None:
+    commands = f"stop-guest; wait 10; {move}; start-guest; until-boot-term-of {owner}; storage {owner} {fault}"
+    world = Cluster()
+    assert outcome(world, commands) == ("serves", [f"{other}: guest boots"])
+    apply_all(world, f"storage {owner} works; wait 5; recover")
+
+
+def test_cluster_keeps_the_memory_through_a_short_storage_error_of_the_new_owner() -> None:
+    commands = f"power-off a; power-on a; {STEPS[1]}; storage b fails; wait 2.5; storage b works"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest resumes from the replica"])
 
 
 @pytest.mark.parametrize("fault", ["fails", "hangs"])

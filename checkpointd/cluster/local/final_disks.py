@@ -164,8 +164,13 @@ class CopyMonitor:
             is_same = known and (known.record, known.disks) == (record, disks)
             self._last[uuid] = known if known and is_same else _Verification(record, disks, self._now())
         self._probes.run({each: partial(self._update, each) for each in self._last.values()})
-        hung, since = CopyReport(CopyState.UNAVAILABLE, "", _HUNG), self._now() - HUNG_LIMIT
-        return {uuid: each.result if each.responded > since else hung for uuid, each in self._last.items()}
+        since = self._now() - HUNG_LIMIT
+        return {
+            uuid: each.result
+            if each.responded > since
+            else CopyReport(CopyState.UNAVAILABLE, each.record.complete_generation, _HUNG)
+            for uuid, each in self._last.items()
+        }
 
     def _update(self, last: _Verification) -> CopyReport | None:
         stamps = tuple(_stamp_of(Path(each.path)) for each in last.record.volumes)

@@ -10,6 +10,7 @@ import signal
 import threading
 import time
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -54,7 +55,7 @@ from checkpointd.ha.ownership import TRACKED, Copy, Lineage, Ownership, PeerAddr
 from checkpointd.ha.position import load_position
 from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.ha.start_rules import StartAttempt
-from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.ha.term import BEFORE_BOOT, Cause, TermRecord
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.switchover_client import Handover, retain_memory
@@ -79,6 +80,7 @@ from checkpointd.util.errors import (
 )
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_alive, is_stopped, kill
+from checkpointd.util.threads import JobThread
 
 if TYPE_CHECKING:
     from checkpointd.secondary.guest.readiness import ReadinessCheck
@@ -92,6 +94,8 @@ START_TIMEOUT: Final = 10.0  # s to wait for a new engine's control socket; afte
 START_POLL: Final = 0.02  # s; a daemon's registration raises no event
 DETACH_GRACE: Final = 10.0  # s for an engine to undo its changes to the domain and exit, before it is killed
 RETAIN_WAIT: Final = 3.0  # s that one action waits for memory to be retained, so that it is not reported as overdue
+# s that an action waits for the start gate to admit a boot. It exceeds the 40 s that libxl allows a hotplug script.
+ADMISSION_WAIT: Final = 60.0
 PLAN_WAIT: Final = 10.0  # s for another command's check of the same guest; only a restart takes longer
 RESTART_DELAY: Final = 1.0  # s between two starts of a secondary that keeps exiting
 CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirements is not repeated
@@ -233,6 +237,7 @@ class LocalHost:
         self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
         self._volume_check = VolumeCheck(timeout_factor)
         self._conversions: dict[str, threading.Lock] = {}  # by UUID
+        self._boots: dict[str, Future[None]] = {}  # by UUID: the last one, which may outlast its action
         self._preparing = threading.Lock()  # protects the next one, and the volumes
         self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
         self._retained: Mapping[str, int] = {}  # SecondaryStatus.retained_bytes, as last observed
@@ -618,7 +623,7 @@ class LocalHost:
             case a.StartSwitchover(urgent=urgent):
                 self._start_switchover(uuid, urgent=urgent)
             case a.BootGuest(spec=spec):
-                self._boot(spec)
+                self._await_boot(spec)
             case a.ShutDownGuest():
                 self.hypervisor.shut_down(self._domain(uuid))
             case a.CrashGuest():
@@ -814,6 +819,30 @@ class LocalHost:
             if uuid == info.uuid or self.hypervisor.free_memory() < BOOT_MEMORY * info.ram_pages * PAGE_SIZE:
                 with suppress(CheckpointdError):  # the boot reports what is missing
                     self._command(requests.FreeRetainedMemory(uuid))
+
+    def _await_boot(self, spec: GuestSpec) -> None:
+        """Boot the guest. Raises HypervisorError if the start gate has not admitted it within ADMISSION_WAIT, so that
+        storage that hangs does not keep the agent from giving the guest to another host. That boot may still continue,
+        and the gate then decides by the record of that time. A new definition has no limit, as a failure drops it.
+        """
+        uuid, limit = spec.info.uuid, ADMISSION_WAIT * self._factor
+        if uuid not in self._boots or self._boots[uuid].done():
+            generations, result = self.records.load(uuid).generations, Future[None]()
+
+            def run() -> None:
+                try:
+                    self._boot(spec)
+                    result.set_result(None)
+                except BaseException as error:  # noqa: BLE001 - the action raises it
+                    result.set_exception(error)
+
+            if not JobThread("boot").start(run):
+                raise DaemonError(f"Cannot create a thread to boot {spec.name}. Check this host's free memory.")
+            self._boots[uuid] = result
+            if spec.change or wait([result], limit).done or self.records.load(uuid).generations != generations:
+                result.result()
+                return
+        raise HypervisorError(f"The boot of {spec.name} has not proceeded for {limit:g} s. Check this host's storage.")
 
     def _boot(self, spec: GuestSpec) -> None:
         info = lifecycle.to_boot(spec)
@@ -1068,10 +1097,11 @@ def _needs_volume_test(guest: GuestReport) -> bool:
     if guest.stored is None or guest.engine:
         return False
     if not guest.stored.is_owner:
-        is_previous = guest.stored.record.previous == guest.stored.host
+        is_previous = guest.stored.record.previous == guest.stored.host and not guest.stored.record.is_stopped
         return is_previous or guest.domain in (DomainState.RUNNING, DomainState.PAUSED)
     if guest.never_ran:  # the test opens a raw file for writing, so a concurrent start could find it in use
-        return guest.replica is None or guest.replica.state is ReplicaState.FAILED
+        is_idle = guest.replica is None or guest.replica.state is ReplicaState.FAILED
+        return is_idle and guest.stored.record.cause not in BEFORE_BOOT
     must_boot = guest.domain is DomainState.ABSENT and not guest.stored.record.is_stopped
     has_standby = guest.stored.record.standby is not None
     return has_standby and (must_boot or guest.output_blocked or guest.domain is DomainState.ENDED)

@@ -7,7 +7,7 @@ missing. Only timers, back-offs and an unpublished override are kept in memory. 
 1. The owner unblocks output, resumes a domain or boots only in a term without a standby, which it has *adopted*.
 2. The standby takes over only with a stored claim, and only from the record that it has adopted.
 3. A host adopts a record that makes it the owner only if its own stored state accounts for that record.
-4. A former owner destroys its domain only when the new owner can no longer relinquish the guest.
+4. A former owner destroys its domain only when the new owner can no longer relinquish the guest, or has stopped it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from checkpointd.devices.block import io_stall
 from checkpointd.ha.containment import is_ahead
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
-from checkpointd.ha.term import Cause, HostId, TermRecord
+from checkpointd.ha.term import BEFORE_BOOT, Cause, HostId, TermRecord
 from checkpointd.util.domain_info import CRASHES, EndReason
 from checkpointd.util.problem import Problem
 
@@ -56,6 +56,8 @@ PROCESS_LIMIT: Final = 60 * SECOND
 # For a guest without its device model to be handed over. That includes the primary's longest delay before a retry.
 YIELD_LIMIT: Final = 90 * SECOND
 STORAGE_LIMIT: Final = io_stall.RECOVERY * SECOND  # hung storage has failed after half of this
+# For a new owner's storage to recover from an error, if a relinquish would lose the guest's memory. As in a pair.
+ERROR_GRACE: Final = 3 * SECOND
 SHUTDOWN_LIMIT: Final = 600 * SECOND  # for a guest to power off; systemd allows each of its services 90 s
 SHUTDOWN_REPEAT: Final = 30 * SECOND  # between two requests for that; a guest that is booting may miss one
 ENGINE_STARTS_MAX: Final = 3  # in one term without reaching protection; then the standby may be the cause
@@ -421,10 +423,15 @@ class _GuestStep:
 
     def _propose(self, new: TermRecord) -> a.Action | None:
         """Return the next action towards replacing the adopted record with `new`: StoreIntent, then CompareAndSwap. The
-        intent comes first because etcd can apply the change at any later time.
+        intent comes first because etcd can apply the change at any later time. Until the guest has run on a new owner,
+        the record keeps naming the former one, so that the guest can still be relinquished.
         """
+        local, previous = self.local, self.record.previous
         if obstacle := self.obstacle:
             return self._blocked(obstacle)
+        has_not_run = local.never_ran and local.domain is not DomainState.RUNNING
+        if previous and has_not_run and new.cause in BEFORE_BOOT and new.standby is None:
+            new = replace(new, previous=previous, generation=local.base_generation)
         return a.CompareAndSwap(self.uuid, self.record, new) if self._has_intent else a.StoreIntent(self.uuid, new.term)
 
     @property
@@ -507,7 +514,7 @@ class _GuestStep:
 
     def _as_former_owner(self) -> a.Action | None:
         """Stop the engine and pause the domain that remain here from an earlier term. Destroy the domain once the new
-        owner has run the guest, and so can no longer relinquish it.
+        owner has run the guest, and so can no longer relinquish it, or has stopped it.
         """
         local, memory = self.local, self.memory
         if local.engine:
@@ -525,7 +532,7 @@ class _GuestStep:
 
     def _owner_has_run_guest(self) -> bool:
         if self.record.cause in (Cause.STANDBY, Cause.STOP):
-            return True  # only a host that has run the guest chooses a standby, stops it or unprotects it
+            return True  # the guest has run on the owner, or its next start is a boot
         owner = self._report_of(self.record.owner)
         if owner is None or owner.restored or owner.stored is None or owner.stored.record != self.record:
             return False
@@ -539,13 +546,17 @@ class _GuestStep:
             return self._blocked(problems.stale_state(self.spec.name, record.term))
         if local.engine and local.engine.state is not EngineState.UNRESPONSIVE:
             self.in_term.unfit = local.engine.unfit or local.engine.awaits_storage
-        if local.never_ran:
+        if local.never_ran and record.cause not in BEFORE_BOOT:
             return self._complete_promotion()
         if self._is_starting_replica():
             return None
         self.memory.restarts.observe(local.domain, local.end, self.now)
         if record.is_stopped:
             return self._while_stopped()
+        if local.never_ran and local.domain is DomainState.RUNNING:  # it has bypassed the start gate
+            return self._compare_and_swap(self.view.host, None, Cause.BOOT)
+        if local.never_ran and record.previous and self._must_return_to(record.previous):
+            return self._compare_and_swap(record.previous, None, Cause.RELINQUISH)
         if record.standby is None:  # no other host can start the guest, so the clients come first
             if local.engine:
                 return a.StopEngine(self.uuid)
@@ -682,10 +693,12 @@ class _GuestStep:
             return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         is_blocked |= in_term.promotion_cancelled and in_term.blocked_until > 0  # the evidence ends with the replica
         is_returned = is_blocked and previous and former and self._can_take_back(previous, former)
+        if is_returned and local.replica and not (has_domain or self._has_lasted("may return", ERROR_GRACE)):
+            return self._blocked(problems.START_BLOCKED)  # the secondary retries first, to keep the guest's memory
         if not is_returned and self._is_before(in_term.blocked_until):  # after a repair, the secondary retries first
             return self._blocked(problems.START_BLOCKED)
         if not is_returned and local.volumes_work is False:
-            return None  # in the term of a boot, the guest could no longer be relinquished
+            return None  # a boot would fail too, and the replica would be lost
         if not in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
         if previous and is_returned:
@@ -724,6 +737,16 @@ class _GuestStep:
             return False
         is_same = former.base_generation == self.local.base_generation != ""  # otherwise one host was rolled back
         return is_same or is_ahead(former.position, self.local.pending_boots)
+
+    def _must_return_to(self, previous: HostId) -> bool:
+        """Return whether to relinquish a guest in the term of its first boot here: its boots keep failing or the disks
+        here are outdated, and the former owner can take it back. Once the intent is stored, the gate admits no boot.
+        """
+        former = self._report_of(previous) if previous in self.view.cluster.hosts else None
+        fails = self._boot_failure() is not None
+        if former is None or self.spec.desired is not Desired.RUNNING or not self._can_take_back(previous, former):
+            return False
+        return fails or is_ahead(former.position, self.local.pending_boots)
 
     def _is_starting_replica(self) -> bool:
         """Return whether this host's secondary may still be promoting the guest's replica. The ownership record does
@@ -848,17 +871,25 @@ class _GuestStep:
         self.in_term.failed_boot = None
         if self._must_move_to_boot():
             return self._compare_and_swap(self.view.host, None, Cause.STOP)
+        if local.never_ran and self._has_intent:  # only a later record excludes a relinquish that has timed out
+            return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         return self._drop_replica() or a.BootGuest(self.uuid, self.spec)
 
     def _must_move_to_boot(self) -> bool:
         """Return whether the guest's boots keep failing here, so that its disks are to move to another host."""
-        memory, (_, retry) = self.memory, self.in_term.retries.get(a.BootGuest, (None, Backoff()))
-        if retry.problem is None or self.spec.change or not self._has_lasted_with_quorum("boot fails", PEER_GRACE):
+        memory, failure = self.memory, self._boot_failure()
+        if failure is None:
             return False
         if not self._is_before(memory.boot_moves.until) and self.choice.successors():
-            memory.boot_failure = problems.boot_failed(retry.problem)
+            memory.boot_failure = problems.boot_failed(failure)
             memory.boot_moves.start(self.now)
         return memory.boot_failure is not None
+
+    def _boot_failure(self) -> Problem | None:
+        """Return why the guest's last boot has failed, if those of its present definition have for PEER_GRACE."""
+        _, retry = self.in_term.retries.get(a.BootGuest, (None, Backoff()))
+        has_failed = retry.problem is not None and not self.spec.change
+        return retry.problem if has_failed and self._has_lasted_with_quorum("boot fails", PEER_GRACE) else None
 
     # ------------------------------------------------------------ a stopped guest
 

@@ -44,12 +44,16 @@ class StoppedGuest:
 
     @property
     def can_move(self) -> bool:
-        """Whether a guest that has failed to boot here can move instead: it is to run, its disks here are not known to
-        be bad, and another host can take them. False while a new `start` requests another attempt here.
+        """Whether a guest that has failed to boot here can move instead: it is to run, and another host can take its
+        disks. If those here are unavailable, that host must already have them. False while a new `start` requests
+        another attempt here.
         """
         own = self._copy_on(self._host.id)
         if not lifecycle.is_to_run(self._spec) or self._spec.is_start_pending:
             return False
+        if own and own.state is CopyState.UNAVAILABLE:
+            has_copy = any(self._has_disks(host, own.generation) for host in self._view.peers)
+            return has_copy or self._awaits_reports()
         return (own is None or own.state is CopyState.INTACT) and bool(
             self._record.standby or self._choice.successors()
         )
@@ -72,7 +76,7 @@ class StoppedGuest:
 
     def _boot(self) -> Decision:
         """Return the next step towards a new term in which the stopped guest boots here. If it has a standby, the
-        volumes here are verified first, because that term makes the standby's copy obsolete even if the boot fails.
+        volumes here are verified first, because that term has no standby that could take the guest over.
         """
         spec, boot = self._spec, self._record.next(self._host.id, None, Cause.BOOT)
         if self._record.standby is None:
@@ -91,8 +95,10 @@ class StoppedGuest:
             successors = self._choice.successors()
         elif self._spec.starts_with_cluster or not (successors := self._choice.other_zones()):
             return None
-        # A copy on a drained host is better than none.
-        for host in successors if standby else [*successors, *self._hosts.values()]:
+        holders = successors if standby else [*successors, *self._hosts.values()]  # a drained host is better than none
+        if self._spec.desired is Desired.RUNNING and own.state is CopyState.INTACT:
+            holders = successors[:1]  # its boot has failed here, and perhaps on the host that still has the disks
+        for host in holders:
             if host != self._host and self._has_disks(host.id, own.generation):
                 return self._with_standby(host.id, own.generation)
         if own.state is not CopyState.INTACT or self._host.is_shutting_down or self._awaits_reports():

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.cluster.agent.driver import EVIDENCE_VALID_NS
 from checkpointd.cluster.agent.heartbeat import LEASE_TTL
+from checkpointd.cluster.local.resource_manager import ADMISSION_WAIT
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport, MemberReport
@@ -16,7 +17,7 @@ from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.schema import ClusterState
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
-from tests.support.simulation.event_loop import LATENCY, SECOND, Process
+from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process
 
 if TYPE_CHECKING:
     from tests.support.simulation.cluster import ClusterHost
@@ -95,6 +96,9 @@ class Agent(Process):
             ready = action.host.id in fit
             self.after(LATENCY if ready else POLL, lambda: self._completed(action, None if ready else TIMEOUT))
             return
+        if isinstance(action, a.BootGuest) and (self.host.boot_hangs or self.host.storage == "hangs"):
+            self._boot_on_hung_storage(action)
+            return
         try:
             if isinstance(action, a.CompareAndSwap):
                 self.host.store.sync()
@@ -105,6 +109,30 @@ class Agent(Process):
         except (OwnershipError, StateError) as error:
             problem = Problem("ownership-error", str(error))
         self._await_switchover(action, lambda: self._completed(action, problem))
+
+    def _boot_on_hung_storage(self, action: a.BootGuest) -> None:
+        """Fail after ADMISSION_WAIT, as LocalHost does. The boot continues later, even without this agent."""
+        world, host, boot_id, finished = self.world, self.host, self.host.boot_id, False
+
+        def finish(problem: Problem | None) -> None:
+            nonlocal finished
+            if not finished:
+                finished = True
+                self._completed(action, problem)
+
+        def resume() -> None:
+            if not host.powered or host.boot_id != boot_id:
+                return
+            if host.storage == "hangs":
+                world.after(TICK, resume)
+                return
+            host.boot_hangs, problem = False, host.execute(action)
+            self.after(LATENCY, lambda: finish(problem))
+
+        self.after(LATENCY if host.boot_hangs else ADMISSION_WAIT, lambda: finish(TIMEOUT))
+        if not host.boot_hangs:
+            host.boot_hangs = True
+            resume()
 
     def _await_switchover(self, action: a.Action, then: Callable[[], object]) -> None:
         engine = self.host.engine

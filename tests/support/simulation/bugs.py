@@ -351,6 +351,15 @@ def release_output_to_a_restarted_secondary(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PrimaryMachine, "awaits_storage", False)
 
 
+def keep_a_guest_in_the_term_of_its_boot(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Step, "_must_return_to", lambda *_: False)
+
+
+def boot_while_a_relinquish_is_in_flight(patch: pytest.MonkeyPatch) -> None:
+    original = vars(Ownership)["awaits_etcd"].fget
+    patch.setattr(Ownership, "awaits_etcd", property(lambda self: self.failover is not None and original(self)))
+
+
 def trust_an_unsynced_intent(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(host.Store, "sync", lambda _: None)
 

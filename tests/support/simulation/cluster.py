@@ -58,6 +58,7 @@ from tests.support.simulation.world import STABLE, World
 LATE_WRITES = 17.0  # s until a shutdown is recorded in etcd, after the longest delay that a schedule injects
 SHUTDOWN_TAKES = 0.5  # s for which a guest still writes after the request
 TAKEOVER_BEGINS = 20.0  # s after a fault, at the latest; hung storage has failed after 15 s
+BOOT_BEGINS = 40.0  # s after a fault, at the latest; the claim and the wait for the former owner take 10 s each
 UNBOOTABLE = "unbootable"  # a setting with which the toolstack fails
 ENGINE_STATES = {PrimaryState.PROTECTED: EngineState.PROTECTED, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
 
@@ -132,6 +133,9 @@ class Cluster(World):
                 etcd.edit_spec(move_to=host(name).id)
             case ["until-standby-is", state]:  # other faults may prevent the takeover
                 self.run(TAKEOVER_BEGINS, lambda: any(each.replica_state == state for each in self.hosts))
+            case ["until-boot-term-of", name]:  # likewise
+                expected = host(name).id, Cause.BOOT
+                self.run(BOOT_BEGINS, lambda: (etcd.record.owner, etcd.record.cause) == expected)
             case ["reload", name]:
                 etcd.edit_spec(options={"policy": name})
             case ["drain", name]:
@@ -219,6 +223,7 @@ class ClusterHost(Host):
         self.copy_state = CopyState.INTACT  # of a complete copy on working storage
         self.poweroff_announced = self.powering_off = False  # the markers of daemon/poweroff.py
         self.snapshot: site.Snapshot | None = None
+        self.boot_hangs = False  # a boot waits for the storage, before the start gate has admitted it
         self._permit = False
         self._booting: DomainInfo | None = None  # the definition, during BootGuest
         self._end: EndReason | None = None  # of the last domain
@@ -295,7 +300,7 @@ class ClusterHost(Host):
     def power_off(self) -> None:
         super().power_off()
         self.agent, self.learner, self._permit, self._end = None, None, False, None
-        self.poweroff_announced = self.powering_off = False
+        self.poweroff_announced = self.powering_off = self.boot_hangs = False
 
     def start_agent(self) -> None:
         if self.powered and self.agent is None:

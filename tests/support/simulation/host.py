@@ -19,6 +19,7 @@ from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership
 from checkpointd.ha.position import position_of
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, identity_of
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import OK, UNKNOWN, Evidence, Fitness
@@ -96,7 +97,8 @@ class Store(OwnershipStore):
             host.world.log(f"{host}: a write of the record fails")
             raise StateError("The record cannot be written.")
         self.record = self.durable = new
-        if new.copy is Copy.CURRENT and new.generations[-1:] != old.generations[-1:] and new.term != old.term:
+        may_run = new.generations[-1:] != old.generations[-1:] or new.cause is Cause.BOOT
+        if new.copy is Copy.CURRENT and may_run and new.term != old.term:
             host.world.publish(f"{host}: owner in term {new.term}")
         return new
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from enum import Enum
 from functools import partial
 
+from checkpointd.ha.term import Cause
 from tests.support.simulation.cluster import Cluster, ClusterHost
 from tests.support.simulation.event_loop import SECOND, TICK, require
 from tests.support.simulation.host import Host
@@ -45,6 +46,7 @@ _SITE_FAILURE = "cut {running} - all replication; wait {instant}; power-off a; p
 _RETURN = "reconnect b - all; power-on {host}; wait {seconds}"
 _OWNER_RETURNS = "wait 5; power-on {running}"
 _STANDBY_FAILS = "until-standby-is {step}; storage {standby} {storage}"
+_BOOT_FAILS = "until-boot-term-of {standby}; storage {standby} {storage}"
 _STEPS = ("claiming", "claimed", "promoting")  # the secondary's states in a takeover
 SHARED = (
     Fault(5, "power-off {host}", "power-on {host}"),
@@ -125,6 +127,22 @@ FAULTS = {
         Fault(3, f"switchover-to {{standby}}; {_STANDBY_FAILS}", "storage {standby} works"),
         Fault(2, f"uplink {{running}} down; {_STANDBY_FAILS}", "uplink {running} up"),
         Fault(2, f"storage {{running}} {{storage}}; {_STANDBY_FAILS}", "storage {host} works"),
+        # The new owner's storage fails after it has begun the term of a boot.
+        Fault(
+            3,
+            f"power-off {{running}}; kill {{standby}} secondary; {_BOOT_FAILS}; {_OWNER_RETURNS}",
+            "storage {standby} works",
+        ),
+        Fault(
+            2,
+            f"power-off {{running}}; toolstack {{standby}} fails; {_BOOT_FAILS}; {_OWNER_RETURNS}",
+            "storage {standby} works; toolstack {standby} works",
+        ),
+        Fault(
+            1,
+            f"toolstack {{running}} fails; guest {{running}} crash; {_BOOT_FAILS}; toolstack {{running}} works",
+            "storage {standby} works",
+        ),
     ),
 }
 
@@ -181,7 +199,6 @@ class LivenessOracle:
         self._secondaries: dict[Host, object] = {}  # the processes at that sample
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
         self._left_behind: set[Host] = set()  # another has run the guest with open output since they were standbys
-        self._cannot_start: dict[Host, str | None] = {}  # see _must_return(); the values are the former owners' IDs
         self._sample()
 
     def check(self) -> str:
@@ -289,11 +306,22 @@ class LivenessOracle:
         return Excuse.DAMAGED if self._must_keep_standby(owner) else None
 
     def _must_return(self, owner: ClusterHost, former: ClusterHost) -> bool:
-        """Return whether `owner` has lost its storage before it could start the guest that it has taken from `former`,
-        and is able to relinquish it.
+        """Return whether `owner` has lost its storage before the guest that it has taken from `former` has run there,
+        and is able to give it back. It need not once it has named a third host as the standby of the stopped guest.
         """
+        world, since = owner.world, []
+        for record in reversed(world.etcd.history):
+            if record.owner != owner.id:
+                break
+            since.append(record)
+        if record.owner != former.id or world.oracles.last_runner is owner or owner.storage == "works":
+            return False
+        if any(
+            each.cause in (Cause.FORCED, Cause.RELINQUISH) or each.standby not in (None, former.id) for each in since
+        ):
+            return False
         is_able = owner.powered and owner.store.condition == "works" and _has_arbiter(owner)
-        return is_able and former in owner.reachable_agents() and self._cannot_start.get(owner) == former.id
+        return is_able and former in owner.reachable_agents()
 
     def _needs_arbiter(self, host: Host) -> bool:
         """Return False if a host runs the guest as its owner, and has no standby or one that can acknowledge."""
@@ -364,11 +392,6 @@ class LivenessOracle:
             self._ended_ns = world.now
         elif world.guest_ended_ns is not None:  # a reboot can begin and end between two samples
             self._ended_ns = max(self._ended_ns, world.guest_ended_ns)
-        for host in world.hosts:
-            if host.storage == "works":
-                self._cannot_start.pop(host, None)
-            elif world.now - host.storage_since_ns >= DETECTION_NS and host.store.durable.never_ran:
-                self._cannot_start[host] = host.store.durable.previous
         standbys = [host for host in world.hosts if host.promotable_replica() is not None]
         for host in self._standbys:
             has_taken_over = host.store.durable.is_owner or host.store.durable.has_claim

@@ -157,7 +157,7 @@ def after_many_terms(owner: Ownership) -> Ownership:
     """Return the owner's record after more terms than it lists generations."""
     for _ in range(GENERATIONS_MAX + 1):
         host = owner.host
-        owner = owner.adopted_in_cluster(host, owner.term_record.next(host, None, Cause.BOOT), None)
+        owner = owner.adopted_in_cluster(host, owner.term_record.next(host, None, Cause.STANDBY), None)
     return owner
 
 
@@ -213,6 +213,56 @@ def test_cancelled_failover_cannot_be_finished(tmp_path: Path) -> None:
     with pytest.raises(OwnershipError, match="cancelled"):
         FailoverLog(records).advance(UUID, FailoverPhase.FINISHED)
     assert records.load(UUID).never_ran
+
+
+def before_first_boot(standby: Ownership, *causes: Cause) -> Ownership:
+    """Return the record of a new owner that has cancelled its promotion, and has then begun terms with these causes."""
+    record = standby.claimed(PAIRED.term, 7).adopted_in_cluster("b", replace(WON, previous="a"), None)
+    record = record.promotion_cancelled()
+    for cause in causes:
+        new = TermRecord(record.term + 1, "b", None, cause, "a", record.base_generation)
+        record = record.adopted_in_cluster("b", new, None)
+    return record
+
+
+@pytest.mark.parametrize("causes", [[Cause.BOOT], [Cause.BOOT, Cause.BOOT], [Cause.BOOT, Cause.STOP, Cause.BOOT]])
+def test_relinquish_before_the_first_boot_leaves_no_generation(causes: list[Cause]) -> None:
+    a, standby = hosts()
+    b = before_first_boot(standby, *causes)
+    a = replace(a, unbuffered=True).adopted_in_cluster("a", b.term_record, None)
+    assert (b.never_ran, gate(b), b.base_generation, a.unbuffered) == (True, None, a.base_generation, True)
+    returned = b.adopted_in_cluster("b", b.relinquish_record(), None)
+    assert (returned.generations, returned.volumes) == (standby.generations, standby.volumes)
+    assert gate(a.adopted_in_cluster("a", b.relinquish_record(), None)) is None
+
+
+def test_boot_or_operator_ends_the_evidence_that_the_guest_has_not_run() -> None:
+    b = before_first_boot(hosts()[1], Cause.BOOT)
+    booted = b.started("b1", volume(VolumeContent.GUEST), inherit=True)
+    late = replace(b.term_record, term=b.term + 1)  # requested before that boot
+    changed = [booted, booted.adopted_in_cluster("b", late, None), b.accepted(), b.restored(), b.discarded()]
+    assert not any(each.never_ran for each in [*changed, b.standalone(9, inherit=True), b.left_cluster()])
+
+
+@pytest.mark.parametrize("outcome", ["pending", "applied"])
+def test_first_boot_is_admitted_only_if_no_relinquish_can_be_applied(tmp_path: Path, outcome: str) -> None:
+    """The record changes while the gate hangs on the storage, after its first check."""
+    records, run_dir = OwnershipStore(tmp_path), tmp_path / "run"
+    cancelled = records.update(UUID, lambda _: before_first_boot(hosts()[1]))
+    boot = TermRecord(cancelled.term + 1, "b", None, Cause.BOOT, "a", cancelled.base_generation)
+    record = permits.adopt(records, run_dir, UUID, "b", boot, None)
+
+    def relinquish() -> None:
+        records.update(UUID, lambda old: old.with_intent(old.term + 1))
+        if outcome == "applied":
+            permits.adopt(records, run_dir, UUID, "b", record.relinquish_record(), None)
+
+    with pytest.raises(OwnershipError, match="not started"):
+        start_gate.admit(records, UUID, "web", "new", {}, prepare=relinquish, run_dir=run_dir)
+    if outcome == "pending":
+        assert permits.adopt(records, run_dir, UUID, "b", replace(boot, term=boot.term + 1), None).never_ran
+        start_gate.admit(records, UUID, "web", "new", {}, run_dir=run_dir)
+        assert not records.load(UUID).never_ran
 
 
 def test_diskless_guest_needs_permit_from_new_term_in_this_boot(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import socket
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -16,11 +17,12 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin import ownership_overrides
-from checkpointd.cluster.local import admission
+from checkpointd.cluster.local import admission, resource_manager, volumes
 from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
 from checkpointd.cluster.local.services import SECONDARY, stop_daemons
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
+    CopyState,
     DomainState,
     EngineReport,
     EngineState,
@@ -313,6 +315,62 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     assert "was never copied" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
     volume.unlink()
     assert "does not exist" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
+
+
+def test_first_boot_that_hangs_is_relinquished_and_starts_no_second_copy(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new, repaired = site.a, site.b, threading.Event()
+    site.manage()
+    site.protect(old, new)
+    site.write("confirmed")
+    assert new.local.ensure_secondary() is None  # as the agent's next poll, so that the exit is no failed start
+    kill(new.pid("secondary"), old.pid("primary"), old.guest_pid())
+    new.start_secondary()
+    new.wait(lambda _: new.local.execute(a.ClaimWithoutMemory(UUID, site.record.term, site.spec, None)) is None)
+    won = replace(site.record.next(new.id, None, Cause.FAILOVER), previous=old.id)
+    new.do(a.Promote(UUID, won), a.CancelPromotion(UUID))
+    boot = replace(won, term=won.term + 1, cause=Cause.BOOT, generation=new.guest.base_generation)
+    new.do(a.StoreIntent(UUID, boot.term), a.Adopt(UUID, boot, None))
+    old.do(a.StopEngine(UUID), a.Adopt(UUID, boot, new.host))
+    with monkeypatch.context() as patch:
+        patch.setattr(resource_manager, "ADMISSION_WAIT", 0.0)
+        patch.setattr(volumes, "require_data", lambda *_: repaired.wait(TIMEOUT))
+        for _ in range(2):
+            assert "has not proceeded" in str(new.local.execute(a.BootGuest(UUID, site.spec)))
+        assert (new.guest.never_ran, new.guest.base_generation) == (True, old.guest.base_generation)
+        old.wait(lambda guest: guest.volumes_work)
+        site.record = boot.next(old.id, None, Cause.RELINQUISH)
+        new.do(a.StoreIntent(UUID, site.record.term))
+        repaired.set()
+        assert "is not started" in str(new.local._boots[UUID].exception(TIMEOUT))
+    new.do(a.Adopt(UUID, site.record, old.host))
+    old.do(a.Adopt(UUID, site.record, None))
+    site.compare_and_swap(old, None, Cause.BOOT)
+    old.do(a.BootGuest(UUID, site.spec))
+    assert site.read() == "confirmed"
+    site.protect(old, new)
+
+
+def test_second_copy_of_a_stopped_guest_can_boot_after_a_term_without_a_boot(site: Site) -> None:
+    owner, standby = site.a, site.b
+    site.manage()
+    site.protect(owner, standby)
+    site.write("final")
+    site.send("poweroff")
+    owner.wait(lambda guest: guest.domain is DomainState.ABSENT and guest.engine is None)
+    standby.wait(lambda guest: guest.base_generation)
+    for cause in (Cause.STOP, Cause.BOOT, Cause.STOP):
+        site.compare_and_swap(owner, None, cause)
+        standby.do(a.Adopt(UUID, site.record, owner.host))
+    standby.wait(lambda guest: guest.copy and guest.copy.state is CopyState.INTACT)
+    named = replace(site.record.next(owner.id, standby.id, Cause.STOP), generation=owner.guest.base_generation)
+    site.record = replace(named, term=named.term + 1, owner=standby.id, standby=None)
+    standby.do(a.Adopt(UUID, named, owner.host), a.ClaimDisks(UUID, site.record.term, ("disk",)))
+    standby.do(a.Adopt(UUID, site.record, None))
+    site.compare_and_swap(standby, None, Cause.BOOT)
+    standby.do(a.BootGuest(UUID, site.spec))
+    assert site.read() == "final"
 
 
 def test_reboot_is_never_reported_as_absent_and_poweroff_until_next_boot(site: Site) -> None:

@@ -46,7 +46,7 @@ def take_over(host: OwnedHost) -> None:
 
 
 def partial_replica(record: Ownership) -> Ownership:
-    return replace(record, volumes=(replace(record.volumes[0], content=VolumeContent.REPLICA),))
+    return replace(record, volumes=(replace(record.volumes[0], content=VolumeContent.REPLICA, generation=""),))
 
 
 FAULTS: dict[str, Callable[[OwnedHost], object]] = {
@@ -89,6 +89,19 @@ def test_grown_file_is_ahead_and_still_boots(standby: OwnedHost) -> None:
     os.truncate(standby.image, 2 * SIZE)
     final_disks.claim(standby.records, WEB, EXCHANGED.term + 1, DISKS)
     assert state_of(standby) is CopyState.AHEAD
+
+
+def test_monitor_reports_the_generation_of_volumes_that_hang(
+    standby: OwnedHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [0.0]
+    monkeypatch.setattr(final_disks.CopyMonitor, "_update", lambda *_: None)
+    monitor = final_disks.CopyMonitor(standby.records, 600, lambda: None, lambda: now[0])
+    monitor.reports({WEB: DISKS})
+    now[0] = final_disks.HUNG_LIMIT + 1
+    copy = monitor.reports({WEB: DISKS})[WEB]
+    assert copy is not None
+    assert (copy.state, copy.generation) == (CopyState.UNAVAILABLE, "last")
 
 
 def test_monitor_reads_volumes_again_only_after_a_change(standby: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -456,7 +456,7 @@ def test_guest_is_relinquished_only_to_its_former_owner() -> None:
     current, reconciler = with_peer(current, C, stored=StoredRecord(C.id, won), domain=DomainState.PAUSED), Reconciler()
     assert reconciler.step(current, 0) == [a.CancelPromotion(UUID)]
     reconciler.completed(a.CancelPromotion(UUID), None, 0)
-    assert reconciler.step(current, 0) == [a.CompareAndSwap(UUID, won, won.next(B.id, None, Cause.BOOT))]
+    assert reconciler.step(current, 0) == [a.CompareAndSwap(UUID, won, replace(won, term=7, cause=Cause.BOOT))]
     current = with_peer(current, A, stored=StoredRecord(A.id, won), domain=DomainState.PAUSED)
     assert reconciler.step(current, 0) == [a.CompareAndSwap(UUID, won, won.next(A.id, None, Cause.RELINQUISH))]
 
@@ -475,7 +475,7 @@ def test_report_from_before_the_failover_does_not_show_that_the_former_owner_run
     if has_failed:
         current = replace(current, peers={})
     assert reconciler.step(current, 4 * SECOND) == []
-    new = won.next(B.id, None, Cause.BOOT) if has_failed else won.next(A.id, None, Cause.RELINQUISH)
+    new = replace(won, term=7, cause=Cause.BOOT) if has_failed else won.next(A.id, None, Cause.RELINQUISH)
     assert reconciler.step(current, 15 * SECOND) == [a.CompareAndSwap(UUID, won, new)]
 
 
