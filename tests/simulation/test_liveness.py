@@ -67,7 +67,7 @@ def test_standby_without_which_the_owner_has_continued_is_excused(mode: str) -> 
         ("cluster", bugs.outdate_the_standby_of_an_owner_without_storage, "liveness", 167),
         ("cluster", bugs.invalidate_the_replica_while_both_disks_hang, "liveness", 95),
         ("cluster", bugs.keep_a_guest_whose_start_is_blocked, "liveness", 14),
-        ("cluster", bugs.keep_a_guest_in_the_term_of_its_boot, "liveness", 0),
+        ("cluster", bugs.keep_a_guest_in_the_term_of_its_boot, "liveness", 115),
     ],
 )
 def test_planted_bug_is_found_by_random_permanent_faults(
