@@ -55,11 +55,11 @@ def test_standby_without_which_the_owner_has_continued_is_excused(mode: str) -> 
 @pytest.mark.parametrize(
     ("mode", "plant", "check", "first_seed"),
     [
-        ("cluster", bugs.ignore_the_owners_position, "lost write", 13),
-        ("cluster", bugs.leave_an_override_unpublished, "output commit|two copies", 3),
+        ("cluster", bugs.ignore_the_owners_position, "lost write", 20),
+        ("cluster", bugs.leave_an_override_unpublished, "output commit|two copies", 18),
         ("cluster", bugs.retry_a_failing_boot_forever, "liveness", 11),
         ("cluster", bugs.hold_down_a_guest_that_cannot_serve, "liveness", 17),
-        ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 4),
+        ("cluster", bugs.never_yield_to_a_slow_standby, "liveness", 6),
         ("pair", bugs.never_yield_to_a_slow_standby, "liveness", 11),
         ("pair", bugs.release_output_to_a_restarted_secondary, "liveness", 2),
         ("cluster", bugs.clear_the_up_to_date_flag_at_a_shutdown, "liveness", 916),
