@@ -711,7 +711,7 @@ def test_boot_is_not_admitted_while_a_relinquish_may_still_be_applied(fault: str
     world = Cluster()
     new_owner = world.host("b")
     apply_all(world, f"{WITHOUT_MEMORY}; until b: owner in term 4; storage b {fault}; power-on a; etcd-takes 15")
-    assert world.run(90, lambda: world.etcd.pending)
+    assert world.run(90, lambda: world.etcd.pending > 0)
     apply_all(world, f"etcd-takes 0; {then}; storage b works; xl-create b")
     assert new_owner.domain is None
     result, starts = outcome(world, "wait 20")
@@ -722,7 +722,7 @@ def test_planted_boot_during_a_relinquish_is_found(monkeypatch: pytest.MonkeyPat
     bugs.boot_while_a_relinquish_is_in_flight(monkeypatch)
     world = Cluster()
     apply_all(world, f"{WITHOUT_MEMORY}; until b: owner in term 4; storage b fails; power-on a; etcd-takes 15")
-    assert world.run(90, lambda: world.etcd.pending)
+    assert world.run(90, lambda: world.etcd.pending > 0)
     with pytest.raises(ViolationError, match=r"two copies|lost write"):
         apply_all(world, "storage b works; xl-create b; cut b - all; wait 60")
 
