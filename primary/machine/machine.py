@@ -647,6 +647,11 @@ class PrimaryMachine:
         if self._yield.is_storage_lost(self._now):
             self._emit(e.StoreHandover(epoch, self._yield.fault))
 
+    def _stop_waiting_for_storage(self) -> None:
+        """Release the output that _on_disks_kept() keeps blocked. Its session would ignore INVALIDATE and END."""
+        if self.reason is problems.DISKS_KEPT:
+            self._peer_has_no_replica()
+
     def _peer_has_no_replica(self) -> None:
         if self.output.buffering:
             self._unplug(problems.PEER_HAS_NO_REPLICA)
@@ -1033,6 +1038,8 @@ class PrimaryMachine:
         """Invalidate any replica, and exit with `status`, leaving the guest unprotected. If this host's storage or
         device model has failed, keep the replica. `in_session`: send INVALIDATE even if no replica exists.
         """
+        if not self.keeps_replica:
+            self._stop_waiting_for_storage()
         if self._no_replica_exists() and not in_session:
             self._exit(status)
         elif self.keeps_replica and self.state is not PrimaryState.STOPPING:
@@ -1054,7 +1061,9 @@ class PrimaryMachine:
         self._switchover.cancel(reason, self._now)
         if end is EndReason.HOST_LOST:
             self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))  # send nothing, so that failover starts
-        elif self._no_replica_exists():
+            return
+        self._stop_waiting_for_storage()
+        if self._no_replica_exists():
             self._exit(ExitStatus(exit_code, reason))
         elif not self._drain_disks():
             drained = self._disks_drained()

@@ -90,3 +90,20 @@ def test_engine_that_has_had_no_session_has_no_evidence_about_the_standbys_disks
 def test_engine_that_has_found_the_replica_hands_the_disks_over() -> None:
     world = run("storage a hangs; kill a engine; drop SwitchoverRequest; wait 2.5; kill b secondary; wait 50")
     assert (world.serving(1), boots(world)) == ([world.host("b")], ["b:"])
+
+
+@pytest.mark.parametrize("before", ["", "storage a works;"])
+def test_primary_that_is_stopped_before_its_storage_has_failed_releases_the_output(before: str) -> None:
+    world = run(f"{KEPT}; {before} stop-primary a; wait 0.2")
+    assert "a: primary exits with 0" in world.history
+    assert not world.host("a").domain.buffering
+
+
+def test_guest_that_powers_off_ends_the_primary_without_an_error() -> None:
+    world = run(f"{KEPT}; guest a poweroff; wait 0.5")
+    assert "a: primary exits with 0" in world.history
+
+
+def test_guest_that_has_rebooted_starts_as_soon_as_its_storage_works() -> None:
+    world = run(f"{KEPT}; guest a reboot; wait 1; storage a works; wait 4")
+    assert (world.serving(1), boots(world)) == ([world.host("a")], ["a:"])
