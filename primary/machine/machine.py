@@ -354,10 +354,14 @@ class PrimaryMachine:
                 self._retry_session(problems.peer_storage_unusable(text))
             case e.RefusedReceived("peer-memory-tight" | "replica-unavailable" as code, text):
                 self._retry_session(problems.peer_without_memory(code, text))
-            case e.RefusedReceived("internal-error" | "disks-kept") if self._shutdown and not self._end_sent:
+            case e.RefusedReceived("internal-error" | "disks-kept" | "yield-impossible") if (
+                self._shutdown and not self._end_sent
+            ):
                 self._on_invalidated()
             case e.RefusedReceived("disks-kept"):
-                self._on_disks_kept()
+                self._on_disks_kept(problems.DISKS_KEPT)
+            case e.RefusedReceived("yield-impossible"):
+                self._on_disks_kept(problems.DISKS_KEPT_UNFIT)
             case e.RefusedReceived("internal-error", text):
                 self._retry_session(problems.peer_internal_error(text))
             case e.RefusedReceived():
@@ -440,6 +444,8 @@ class PrimaryMachine:
                 self._switchover.answered(problem, self.policy.ack_timeout_ns, self._now)
             case e.HandoverStored():
                 self._on_handover_stored(event)
+            case e.HandoverNotStored(problem) if self.state is PrimaryState.CONNECTING:  # the next refusal repeats it
+                self._alarm_once(event, problem)
             case e.HandoverNotStored(problem):
                 self._switchover.cancel(problem, self._now)
             case e.NoReplicaReceived() | e.ReplicaDropped() | e.Unprotectable():
@@ -627,11 +633,12 @@ class PrimaryMachine:
         self._retry_ns = self._now + self._retry_after_ns
         self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
 
-    def _on_disks_kept(self) -> None:
+    def _on_disks_kept(self, reason: Problem) -> None:
         """Handle the refusal of a restarted secondary, which has lost the guest's memory and keeps its disks.
 
         If those have all released output, and this host's storage is suspect, keep the output blocked, and retry until
-        that storage works or counts as lost. Then hand the guest over. Otherwise continue without the secondary.
+        that storage works or counts as lost. Then hand the guest over, unless `reason` shows that the secondary could
+        not claim it. Otherwise continue without the secondary.
         """
         if self.state is PrimaryState.STOPPING:
             return
@@ -640,16 +647,16 @@ class PrimaryMachine:
             self._peer_has_no_replica()
             self._new_session(problems.PEER_RESTARTED)
             return
-        if self.reason is not problems.DISKS_KEPT:
-            self._emit(e.Alarm(problems.DISKS_KEPT))
-        self._enter(PrimaryState.CONNECTING, problems.DISKS_KEPT)
+        if self.reason is not reason:
+            self._emit(e.Alarm(reason))
+        self._enter(PrimaryState.CONNECTING, reason)
         self._retry_ns = self._now + FIRST_RETRY_NS
-        if self._yield.is_storage_lost(self._now):
+        if reason is problems.DISKS_KEPT and self._yield.is_storage_lost(self._now):
             self._emit(e.StoreHandover(epoch, self._yield.fault))
 
     def _stop_waiting_for_storage(self) -> None:
         """Release the output that _on_disks_kept() keeps blocked. Its session would ignore INVALIDATE and END."""
-        if self.reason is problems.DISKS_KEPT:
+        if self.reason and self.reason.code == "disks-kept":
             self._peer_has_no_replica()
 
     def _peer_has_no_replica(self) -> None:

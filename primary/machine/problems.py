@@ -371,6 +371,12 @@ DISKS_KEPT = Problem(
     "the guest within a minute. Network output stays blocked until then.",
     "If this persists, see `checkpointd runbook disks-kept`.",
 )
+DISKS_KEPT_UNFIT = Problem(
+    "disks-kept",
+    "The secondary has restarted, and has only the guest's disks. It cannot boot the guest without a working state "
+    "directory. Network output stays blocked until that directory or this host's storage works.",
+    "Run `checkpointd status` on the secondary, or see `checkpointd runbook disks-kept`.",
+)
 
 
 def yielding(fault: Fault) -> Problem:
@@ -547,7 +553,7 @@ def readiness(
     not suspend for checkpoints.
     """
     problem, reason = suspend, suspend or reason
-    if state is PrimaryState.HANDED_OVER or reason is DISKS_KEPT:
+    if state is PrimaryState.HANDED_OVER or (reason and reason.code == "disks-kept"):
         return reason
     if state is not PrimaryState.PROTECTED:
         problem = combined(Problem(reason.code if reason else "not-protected", f"Not protected ({state})."), reason)

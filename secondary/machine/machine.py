@@ -316,7 +316,8 @@ class SecondaryMachine(MachineState):
                 return  # any reply would outdate them
             if hello.has_disks and self.state in _BEFORE_SESSION and not self.arbiter.needs_agent:
                 self.session.refused, self.reason = hello, problems.DISKS_KEPT
-                self._refuse(hello.session, problems.DISKS_KEPT)
+                can_claim = self.fitness.state_directory.ok  # or it could not decline a handover either
+                self._refuse(hello.session, problems.DISKS_KEPT if can_claim else problems.CLAIM_IMPOSSIBLE)
                 return
         if hello.storage_stall and self.state is SecondaryState.INVALIDATED and hello.term == self.term:
             self._refuse(hello.session, Problem("storage", hello.storage_stall))  # a session would only block again

@@ -174,10 +174,11 @@ def checkpoint_outdated(lost: Problem) -> Problem:
 
 DISKS_KEPT = Problem(
     "disks-kept",
-    "The owner's storage does not respond, so the disks here are kept as they are. If it does not recover, the guest "
-    "is booted from them.",
-    "See `checkpointd runbook disks-kept`.",
+    "The owner has last reported that its storage does not respond, so the disks here are kept as they are. The guest "
+    "is booted from them only if its primary hands it over.",
+    "Run `checkpointd status` on the owner, and see `checkpointd runbook disks-kept`.",
 )
+CLAIM_IMPOSSIBLE = Problem("yield-impossible", "The secondary's state directory has failed, or is not tested yet.")
 DISKS_HANDED_OVER = Problem("handed-over", "The primary has handed the guest over. It is being booted from its disks.")
 
 

@@ -231,3 +231,19 @@ def test_restarted_secondary_that_was_rolled_back_returns_the_guest(
     monkeypatch.setattr(engine.domain.disks, "io_error", lambda: None)
     assert guest.client("after").get("key").value == "confirmed"
     assert "active" not in secondary.states
+
+
+@pytest.mark.slow
+def test_handover_to_a_restarted_secondary_that_cannot_be_stored_is_logged_and_retried(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    guest, engine, restart = lose_volume_and_secondary(pair, monkeypatch, "remus", lambda *_: None)
+
+    def fail(_: object) -> None:
+        raise StateError("The run directory is full.")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(engine.service._handover_file, "store", fail)
+        secondary = restart()
+        until(lambda: "Cannot store the handover" in caplog.text, "the alarm")
+    secondary.wait(guest, "active")

@@ -107,3 +107,35 @@ def test_guest_that_powers_off_ends_the_primary_without_an_error() -> None:
 def test_guest_that_has_rebooted_starts_as_soon_as_its_storage_works() -> None:
     world = run(f"{KEPT}; guest a reboot; wait 1; storage a works; wait 4")
     assert (world.serving(1), boots(world)) == ([world.host("a")], ["a:"])
+
+
+def test_guest_is_not_handed_to_a_standby_without_a_state_directory() -> None:
+    """That standby could neither claim the guest nor decline it."""
+    world = run(f"{KEPT}; state-dir b dead; wait 60; storage a works; wait 3")
+    assert (world.serving(1), boots(world)) == ([world.host("a")], [])
+
+
+def test_standby_boots_the_guest_once_its_state_directory_works() -> None:
+    world = run(f"{KEPT}; state-dir b dead; wait 60; state-dir b works; wait 5")
+    assert (world.serving(1), boots(world)) == ([world.host("b")], ["b:"])
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "storage a fails; wait 1; kill b secondary; storage a works",  # the guest has received an I/O error
+        "storage a fails; wait 1.6; kill b secondary; wait 5; guest a crash",
+        f"{KEPT}; state-dir a dead",
+        f"{KEPT}; restart b secondary",
+        f"{KEPT}; delay a > b 0.7; delay b > a 0.7",
+        f"{KEPT}; storage b hangs; wait 45; kill b secondary; storage b works",
+    ],
+)
+def test_standby_boots_the_guest_despite_a_further_event(commands: str) -> None:
+    world = run(f"{commands}; wait 50")
+    assert (world.serving(1), boots(world), world.host("a").domain) == ([world.host("b")], ["b:"], None)
+
+
+def test_guest_on_storage_that_stalls_repeatedly_keeps_its_memory() -> None:
+    world = run(KEPT + "; storage a works; wait 0.3; storage a hangs; wait 9" * 6 + "; storage a works; wait 3")
+    assert (len(world.serving(1)), boots(world)) == (1, [])
