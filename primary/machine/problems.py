@@ -373,9 +373,9 @@ DISKS_KEPT = Problem(
 )
 DISKS_KEPT_UNFIT = Problem(
     "disks-kept",
-    "The secondary has restarted, and has only the guest's disks. It cannot boot the guest without a working state "
-    "directory. Network output stays blocked until that directory or this host's storage works.",
-    "Run `checkpointd status` on the secondary, or see `checkpointd runbook disks-kept`.",
+    "The secondary has restarted, and has only the guest's disks. Its state directory has failed or is not tested "
+    "yet, so it cannot boot the guest now. Network output stays blocked until that or this host's storage works.",
+    "If this persists, run `checkpointd status` on the secondary, and see `checkpointd runbook disks-kept`.",
 )
 
 

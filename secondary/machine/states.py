@@ -331,8 +331,11 @@ class MachineState:
     @property
     def has_only_copy(self) -> bool:
         """Whether the replica may be the only copy: the old guest is unreachable or stopped, and none runs here. An
-        interrupted failover does not count, because the next process finds it too.
+        interrupted failover does not count, because the next process finds it too. Disks that were handed over count
+        until their claim or boot fails, because the next process would not boot them.
         """
+        if self.session.position is not None:
+            return self.has_claimed and self.failure is None
         lost = self.state is SecondaryState.PEER_LOST and (self.held or self.can_force)
         return (lost or self.has_claimed) and self.session.replica_epoch is not None
 
@@ -390,7 +393,7 @@ class MachineState:
             return problems.EXIT_AWAITS_PRIMARY
         if not self.has_only_copy:
             return None
-        epoch = self.session.replica_epoch
+        epoch = self.session.replica_epoch or self.session.handover
         if self.held:
             return problems.exit_awaits_failover("the old guest is being fenced")
         if self.can_force:

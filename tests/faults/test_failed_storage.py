@@ -17,6 +17,7 @@ import pytest
 from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
+from checkpointd.ha.standby.record_writes import StoreClaim
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.volume import path_of
 from checkpointd.primary.machine import machine, yield_policy
@@ -247,3 +248,38 @@ def test_handover_to_a_restarted_secondary_that_cannot_be_stored_is_logged_and_r
         secondary = restart()
         until(lambda: "Cannot store the handover" in caplog.text, "the alarm")
     secondary.wait(guest, "active")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["remus", "colo"])
+def test_guest_is_protected_again_after_a_restarted_secondary_has_failed_to_claim_it(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    """That secondary has replayed its journal, and has marked the volumes as in use."""
+    monkeypatch.setattr(machine, "FIRST_RETRY_NS", 10 * MS)
+    monkeypatch.setattr(io_stall, "RECOVERY", 0)
+    ports = reserved_ports()
+    guest, first = pair.guest(disk=DISK), pair.secondary(**ports)
+    engine = pair.engine(guest, first, mode=mode, max_interval=3_600_000 * MS)
+    engine.wait("protected")
+    client = guest.client("client")
+    until(lambda: mode == "remus" or first.driver(guest)._colo.machine.ready, "the secondary VM")
+    client.set("key", "confirmed")
+    client.save("key")
+    first.stop_without_waiting()
+    first.stop()
+
+    def fail(*_: object) -> None:
+        raise StateError("The claim is not stored.")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(StoreClaim, "apply", fail)
+        patch.setattr(engine.domain.disks, "stall", lambda: io_stall.Stall("the volume", io_stall.LIMIT))
+        until(lambda: engine.machine.keeps_replica, "the owner's fault")
+        second = pair.secondary(**ports)
+        until(lambda: "The claim is not stored" in str(engine.machine.reason), "the failed claim")
+        patch.setattr(engine.domain.disks, "stall", lambda: None)
+        engine.wait("protected")
+    assert client.get("key").value == "confirmed"
+    until(lambda: b"confirmed" in second.volume(guest).read_bytes(), "the standby's flush")
+    assert "active" not in second.states

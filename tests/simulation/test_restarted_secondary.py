@@ -139,3 +139,10 @@ def test_standby_boots_the_guest_despite_a_further_event(commands: str) -> None:
 def test_guest_on_storage_that_stalls_repeatedly_keeps_its_memory() -> None:
     world = run(KEPT + "; storage a works; wait 0.3; storage a hangs; wait 9" * 6 + "; storage a works; wait 3")
     assert (len(world.serving(1)), boots(world)) == (1, [])
+
+
+def test_secondary_that_is_stopped_after_its_claim_boots_the_guest_first() -> None:
+    slow_boot = "until b: owner in term 2; storage b hangs; restart b secondary; wait 2; storage b works"
+    world = run(f"{KEPT}; wait 20; {slow_boot}; wait 10")
+    assert (world.serving(1), boots(world)) == ([world.host("b")], ["b:"])
+    assert "b: secondary exits" in world.history
