@@ -203,7 +203,9 @@ def test_restarted_secondary_boots_the_guest_with_its_confirmed_writes(
     assert "booted from its disks" in str(secondary.wait(guest, "active").reason)
     assert b"confirmed" in secondary.volume(guest).read_bytes()
     guest.client("after").set("key", "again")
-    assert engine.wait("stopped").reason.code == "switched-over"
+    reason = engine.wait("stopped").reason
+    assert reason is not None
+    assert reason.code == "switched-over"
 
 
 @pytest.mark.slow

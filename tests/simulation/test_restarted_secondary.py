@@ -7,6 +7,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.simulation.event_loop import TICK
+from tests.support.simulation.host import Domain
 from tests.support.simulation.liveness import Excuse, LivenessOracle
 from tests.support.simulation.pair import Pair
 from tests.support.simulation.schedules import apply_all
@@ -27,6 +28,12 @@ def run(commands: str) -> Pair:
     with world.reporting(commands):
         apply_all(world, f"on-peer-loss fence; {commands}")
     return world
+
+
+def old_domain(world: Pair) -> Domain:
+    domain = world.host("a").domain
+    assert domain is not None
+    return domain
 
 
 def boots(world: Pair) -> list[str]:
@@ -58,7 +65,7 @@ def test_guest_that_the_standby_cannot_boot_resumes_once_the_owners_storage_work
 def test_handover_that_arrives_after_the_storage_has_recovered_is_declined() -> None:
     world = run(KEPT)
     apply_all(world, "drop Handover; wait 50")
-    assert world.host("a").domain.held
+    assert old_domain(world).held
     apply_all(world, "storage a works; wait 1; deliver Handover; wait 5")
     assert (world.serving(1), boots(world)) == ([world.host("a")], [])
 
@@ -76,7 +83,7 @@ def test_standby_that_was_rolled_back_by_one_write_does_not_boot_the_guest() -> 
 
 def test_owner_that_has_released_output_without_the_standby_does_not_hand_its_disks_over() -> None:
     world = run("kill b secondary; drop Epoch; wait 3; storage a hangs; wait 1.6; kill b secondary; wait 90")
-    assert (boots(world), world.host("a").domain.held) == ([], False)
+    assert (boots(world), old_domain(world).held) == ([], False)
 
 
 def test_engine_that_has_had_no_session_has_no_evidence_about_the_standbys_disks() -> None:
@@ -84,7 +91,7 @@ def test_engine_that_has_had_no_session_has_no_evidence_about_the_standbys_disks
     oracle = LivenessOracle(world)
     apply_all(world, f"{KEPT}; kill a engine")
     assert oracle.check() == Excuse.OUTDATED.name
-    assert not world.host("a").domain.buffering
+    assert not old_domain(world).buffering
 
 
 def test_engine_that_has_found_the_replica_hands_the_disks_over() -> None:
@@ -96,7 +103,7 @@ def test_engine_that_has_found_the_replica_hands_the_disks_over() -> None:
 def test_primary_that_is_stopped_before_its_storage_has_failed_releases_the_output(before: str) -> None:
     world = run(f"{KEPT}; {before} stop-primary a; wait 0.2")
     assert "a: primary exits with 0" in world.history
-    assert not world.host("a").domain.buffering
+    assert not old_domain(world).buffering
 
 
 def test_guest_that_powers_off_ends_the_primary_without_an_error() -> None:
