@@ -757,11 +757,12 @@ class SecondaryMachine(MachineState):
             else:
                 self.session.handover, self.session.handover_fault = event.epoch, event.fault
                 self._relinquish(event)
-        elif (refused := self.session.refused) and self.state in _BEFORE_SESSION:
-            if event.position is None or event.session != refused.session or self.writing or event.term != self.term:
-                self.session.refused = None  # the reply is DECLINED, so no later HANDOVER of that session may count
-                return
+        elif self.state in _BEFORE_SESSION:
             session = self.session
+            is_expected = session.refused is not None and session.refused.session == event.session != session.declined
+            if not is_expected or event.position is None or self.writing or event.term != self.term:
+                session.refused, session.declined = None, event.session  # the reply is DECLINED, which is final
+                return
             session.handover, session.handover_fault, session.position = event.epoch, event.fault, event.position
             self._claim(a.Claim(problems.DISKS_HANDED_OVER, "its primary has handed it over"))
 

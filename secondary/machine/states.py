@@ -65,6 +65,7 @@ class SessionState:
     # Before the first session: the last HELLO that was refused with `disks-kept`, and the position in its HANDOVER.
     refused: HelloReceived | None = None
     position: int | None = None
+    declined: int | None = None  # the session of the last other HANDOVER, whose HELLO may still arrive
     # Epochs that were pending when an invariant failed. Their commit is not awaited, but a failed audit still counts.
     abandoned: list[int] = field(default_factory=list)
     # Replies that wait until the disks of a new session are open, by type. None: replies are sent immediately.

@@ -16,8 +16,10 @@ from checkpointd.ha.ownership import (
     VolumeContent,
     VolumeRecord,
 )
+from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover, takeover
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.fitness import NO_EVIDENCE, Evidence, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import HandoverOutcome
@@ -276,3 +278,26 @@ def test_handover_replaces_the_fence_only_if_the_next_engine_repeats_it() -> Non
     secondary, last = in_standby(pending=True), replace(HANDOVER, epoch=2)
     assert not of_kind(ev.StoreClaim, feed(secondary, last, replace(hello(), session=2, first_epoch=9), committed(2)))
     assert of_kind(ev.StoreClaim, feed(secondary, last))
+
+
+REFUSED_HELLO = hello(7, awaits_storage=True, has_disks=True)
+DISKS_HANDOVER = ev.HandoverReceived(1, 5, in_session=False, session=7, position=4)
+
+
+@pytest.mark.parametrize(
+    ("before", "claims"),
+    [
+        ([REFUSED_HELLO], True),
+        ([], False),
+        ([REFUSED_HELLO, replace(REFUSED_HELLO, session=8)], False),
+        ([REFUSED_HELLO, replace(DISKS_HANDOVER, position=None)], False),
+        ([DISKS_HANDOVER, REFUSED_HELLO], False),
+        ([REFUSED_HELLO, ev.BootPermitted(Sender(ArbiterKind.PAIR, "", 1)), REFUSED_HELLO], False),
+    ],
+    ids=["refused", "not-refused", "later-session", "declined", "declined-before-its-hello", "boot-permitted"],
+)
+def test_disks_are_claimed_only_for_the_refused_session_of_an_owner_that_cannot_have_continued(
+    before: list[ev.SecondaryEvent], claims: bool
+) -> None:
+    secondary = SecondaryMachine(POLICY, Ownership(UUID, 1))
+    assert bool(of_kind(ev.StoreClaim, feed(secondary, *before, DISKS_HANDOVER))) == claims
