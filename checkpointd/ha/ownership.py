@@ -364,7 +364,12 @@ class Ownership:
         """
         if failover := self.failover:
             return failover.is_of(self) and failover.phase is not FailoverPhase.FINISHED
-        may_return = self.is_owner and self.previous is not None and self.cause in BEFORE_BOOT
+        return self.is_owner and self._has_unused_generation
+
+    @property
+    def _has_unused_generation(self) -> bool:
+        """Whether the last generation is that of a failover which a relinquish can still undo, in a later term."""
+        may_return = self.previous is not None and self.cause in BEFORE_BOOT
         return may_return and self.generations[-2:-1] == (self.generation,)
 
     @property
@@ -730,7 +735,7 @@ class Ownership:
 
     def _adopted(self, host: HostId, record: TermRecord, peer: PeerAddress | None) -> Ownership:
         if record.owner != host:
-            new = self._as_other_host(is_stopped=record.is_stopped)
+            new = self._as_learner(record)._as_other_host(is_stopped=record.is_stopped)
         elif self.has_claim and self.failover and self.copy is not Copy.UNKNOWN:
             new = self._promoted(record, self.failover)
         else:
@@ -769,6 +774,15 @@ class Ownership:
         else:  # a replica still needs `failover --force`, which recovers its journal
             new = self if self.replicas and self.copy is Copy.STALE else self.restored()
         return replace(new, promoted=False, failover=None, has_replica=False)
+
+    def _as_learner(self, record: TermRecord) -> Ownership:
+        """Return the record without a last generation that a relinquish may have undone before `record`. A learner
+        has one if it was copied from a new owner before the guest's first boot there.
+        """
+        if not (self.replicas and self._has_unused_generation) or record.generation in self.generations[-2:]:
+            return self
+        volumes = self._relabel(REPLICAS, VolumeContent.REPLICA, generation="")
+        return replace(self, generations=self.generations[:-1], volumes=volumes)
 
     def _as_other_host(self, *, is_stopped: bool = False) -> Ownership:
         if self.never_ran:  # the volumes are a replica again, which the owner may overwrite

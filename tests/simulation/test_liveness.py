@@ -727,6 +727,19 @@ def test_planted_boot_during_a_relinquish_is_found(monkeypatch: pytest.MonkeyPat
         apply_all(world, "storage b works; xl-create b; cut b - all; wait 60")
 
 
+@pytest.mark.parametrize("is_complete", [False, True])
+@pytest.mark.parametrize("then", ["wait 0", "stop-guest; wait 10"])
+@pytest.mark.parametrize("fault", ["wait 0", "power-off c"])
+def test_learner_of_a_guest_that_is_returned_can_become_its_standby(fault: str, then: str, is_complete: bool) -> None:
+    world = Cluster()
+    learner = world.host("c")
+    apply_all(world, "power-off a; toolstack b fails")
+    assert world.run(60, lambda: learner.record.complete_generation if is_complete else learner.record.replicas)
+    apply_all(world, f"storage b fails; {fault}; power-on a; wait 60; {then}; power-off b")
+    apply_all(world, "power-on c; wait 5; start-guest; wait 60")
+    assert {world.etcd.record.owner, world.etcd.record.standby} == {world.host("a").id, learner.id}
+
+
 def test_guest_that_has_booted_on_its_new_owner_is_not_returned() -> None:
     commands = f"client idle; wait 1; drain c; {WITHOUT_MEMORY}; until b: guest boots"
     commands += "; storage b fails; guest b crash; power-on a"
