@@ -662,8 +662,9 @@ def test_cluster_returns_a_guest_to_storage_that_works_again_after_an_error(faul
     assert outcome(Cluster(), commands) == ("serves", [])
 
 
-def test_cluster_returns_a_guest_that_its_standby_can_neither_resume_nor_boot() -> None:
-    assert outcome(Cluster(), "power-off a; toolstack b fails; wait 5; power-on a") == ("serves", ["a: guest boots"])
+@pytest.mark.parametrize("third", ["wait 0", "power-off c"])
+def test_cluster_moves_the_disks_of_a_guest_that_its_standby_can_neither_resume_nor_boot(third: str) -> None:
+    assert outcome(Cluster(), f"power-off a; toolstack b fails; wait 5; power-on a; {third}")[0] == "serves"
 
 
 WITHOUT_MEMORY = "power-off a; kill b secondary"
@@ -725,6 +726,56 @@ def test_planted_boot_during_a_relinquish_is_found(monkeypatch: pytest.MonkeyPat
     assert world.run(90, lambda: world.etcd.pending > 0)
     with pytest.raises(ViolationError, match=r"two copies|lost write"):
         apply_all(world, "storage b works; xl-create b; cut b - all; wait 60")
+
+
+def test_sound_disks_are_not_given_up_for_those_of_a_former_owner_that_has_crashed() -> None:
+    world = Cluster()
+    owner = world.host("a")
+    old = owner.disk, owner.stored_position
+    apply_all(world, "wait 10; power-off a; toolstack b fails")
+    owner.disk, owner.stored_position = old  # a rollback within one generation, which its record does not show
+    assert outcome(world, f"{BOOT_TERM}; power-on a")[0] == "serves"
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "wait 4; state-dir a dead",
+        "wait 4; cut a - all etcd",
+        "wait 9; power-off a",
+        "uplink a down",
+        "toolstack a fails",
+        "drain a",
+    ],
+)
+def test_guest_that_its_new_owner_cannot_boot_serves_although_the_former_owner_fails_too(fault: str) -> None:
+    assert outcome(Cluster(), f"power-off a; toolstack b fails; {BOOT_TERM}; power-on a; {fault}")[0] == "serves"
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "until b: owner in term 3; announce-reboot b",
+        f"{BOOT_TERM}; volume b modified",
+        f"{BOOT_TERM}; configure new; storage b fails",
+        f"{BOOT_TERM}; stop-guest; storage b fails; wait 10; power-on a; wait 10; start-guest",
+    ],
+)
+def test_cluster_returns_a_guest_that_its_new_owner_will_not_boot(fault: str) -> None:
+    assert outcome(Cluster(), f"{WITHOUT_MEMORY}; {fault}; power-on a") == ("serves", ["a: guest boots"])
+
+
+def test_cluster_returns_a_guest_whose_first_domain_is_never_completed() -> None:
+    """As on Xen, if an earlier agent has begun the boot, or the hypervisor does not respond."""
+    world = Cluster()
+    apply_all(world, f"{WITHOUT_MEMORY}; {BOOT_TERM}")
+    world.host("b").rebooting = True  # the domain's state is unknown
+    assert outcome(world, "freeze b guest; power-on a") == ("serves", ["a: guest boots"])
+
+
+def test_stopped_guest_returns_to_its_former_owner_if_the_storage_fails_after_a_takeover() -> None:
+    commands = f"stop-guest; wait 10; power-off a; start-guest; {BOOT_TERM}; storage b fails; power-on a"
+    assert outcome(Cluster(), commands) == ("serves", ["a: guest boots"])
 
 
 @pytest.mark.parametrize("is_complete", [False, True])

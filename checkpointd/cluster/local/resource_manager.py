@@ -387,8 +387,8 @@ class LocalHost:
         results by UUID; None: the volumes have not responded yet.
         """
         test = partial(volumes.run_test, self.records, self._run_dir)
-        tested = [uuid for uuid, report in guests.items() if _needs_volume_test(report)]
-        lost = {uuid for uuid in tested if guests[uuid].has_lost_guest and not guests[uuid].never_ran}
+        tested = [uuid for uuid, report in guests.items() if _needs_volume_test(report) and not self._is_booting(uuid)]
+        lost = {uuid for uuid in tested if _needs_inspection(guests[uuid])}
         results = self._volume_tests.run(
             {each: partial(test, each, must_boot=each in lost - self._intact) for each in tested}
         )
@@ -820,13 +820,16 @@ class LocalHost:
                 with suppress(CheckpointdError):  # the boot reports what is missing
                     self._command(requests.FreeRetainedMemory(uuid))
 
+    def _is_booting(self, uuid: str) -> bool:
+        return uuid in self._boots and not self._boots[uuid].done()
+
     def _await_boot(self, spec: GuestSpec) -> None:
         """Boot the guest. Raises HypervisorError if the start gate has not admitted it within ADMISSION_WAIT, so that
         storage that hangs does not keep the agent from giving the guest to another host. That boot may still continue,
         and the gate then decides by the record of that time. A new definition has no limit, as a failure drops it.
         """
         uuid, limit = spec.info.uuid, ADMISSION_WAIT * self._factor
-        if uuid not in self._boots or self._boots[uuid].done():
+        if not self._is_booting(uuid):
             generations, result = self.records.load(uuid).generations, Future[None]()
 
             def run() -> None:
@@ -1100,11 +1103,19 @@ def _needs_volume_test(guest: GuestReport) -> bool:
         is_previous = guest.stored.record.previous == guest.stored.host and not guest.stored.record.is_stopped
         return is_previous or guest.domain in (DomainState.RUNNING, DomainState.PAUSED)
     if guest.never_ran:  # the test opens a raw file for writing, so a concurrent start could find it in use
-        is_idle = guest.replica is None or guest.replica.state is ReplicaState.FAILED
-        return is_idle and guest.stored.record.cause not in BEFORE_BOOT
+        if guest.stored.record.cause in BEFORE_BOOT:
+            return guest.domain is DomainState.ABSENT and not guest.stored.record.is_stopped
+        return guest.replica is None or guest.replica.state is ReplicaState.FAILED
     must_boot = guest.domain is DomainState.ABSENT and not guest.stored.record.is_stopped
     has_standby = guest.stored.record.standby is not None
     return has_standby and (must_boot or guest.output_blocked or guest.domain is DomainState.ENDED)
+
+
+def _needs_inspection(guest: GuestReport) -> bool:
+    """Return whether the test of a guest's volumes includes the start gate's checks, because a boot would be next."""
+    if guest.never_ran:
+        return guest.stored is not None and guest.stored.record.cause is Cause.BOOT
+    return guest.has_lost_guest
 
 
 def _with_volume_test(guest: GuestReport, result: volumes.VolumeTest | None) -> GuestReport:

@@ -739,14 +739,21 @@ class _GuestStep:
         return is_same or is_ahead(former.position, self.local.pending_boots)
 
     def _must_return_to(self, previous: HostId) -> bool:
-        """Return whether to relinquish a guest in the term of its first boot here: its boots keep failing or the disks
-        here are outdated, and the former owner can take it back. Once the intent is stored, the gate admits no boot.
+        """Return whether to relinquish a guest in the term of its first boot here: the copy here is unusable or
+        outdated, and the former owner can take it back. Once the intent is stored, the gate admits no boot.
+
+        Sound disks that fail to boot are moved instead, unless the former owner has its domain. That host has crashed,
+        and may have lost writes without a trace.
         """
         former = self._report_of(previous) if previous in self.view.cluster.hosts else None
         fails = self._boot_failure() is not None
+        # The volumes are not tested during a boot, so this includes one that hangs.
+        is_blocked = not self.local.volumes_work and self._has_lasted("volumes fail", PEER_GRACE)
         if former is None or self.spec.desired is not Desired.RUNNING or not self._can_take_back(previous, former):
             return False
-        return fails or is_ahead(former.position, self.local.pending_boots)
+        if is_blocked or self.is_shutting_down or is_ahead(former.position, self.local.pending_boots):
+            return True
+        return fails and former.domain in (DomainState.RUNNING, DomainState.PAUSED)
 
     def _is_starting_replica(self) -> bool:
         """Return whether this host's secondary may still be promoting the guest's replica. The ownership record does

@@ -386,7 +386,8 @@ class ClusterHost(Host):
             copy=self.verify_copy() if record.is_stopped and state is DomainState.ABSENT else None,
             learner=self.learner.report if self.learner else None,
         )
-        is_modified = domain is None and self.copy_state is CopyState.MODIFIED and not record.never_ran
+        is_promoting = record.never_ran and record.cause is not Cause.BOOT
+        is_modified = domain is None and self.copy_state is CopyState.MODIFIED and not is_promoting
         if _needs_volume_test(guest):
             works, has_io_error = self.storage == "works" and not is_modified, domain is not None and domain.damaged
             guest = _with_volume_test(guest, VolumeTest(works=works, has_io_error=has_io_error))

@@ -333,12 +333,14 @@ def test_first_boot_that_hangs_is_relinquished_and_starts_no_second_copy(
     boot = replace(won, term=won.term + 1, cause=Cause.BOOT, generation=new.guest.base_generation)
     new.do(a.StoreIntent(UUID, boot.term), a.Adopt(UUID, boot, None))
     old.do(a.StopEngine(UUID), a.Adopt(UUID, boot, new.host))
+    new.wait(lambda guest: guest.volumes_work)
     with monkeypatch.context() as patch:
         patch.setattr(resource_manager, "ADMISSION_WAIT", 0.0)
         patch.setattr(volumes, "require_data", lambda *_: repaired.wait(TIMEOUT))
         for _ in range(2):
             assert "has not proceeded" in str(new.local.execute(a.BootGuest(UUID, site.spec)))
         assert (new.guest.never_ran, new.guest.base_generation) == (True, old.guest.base_generation)
+        assert new.guest.volumes_work is None, "the start gate could find the volume in use by its test"
         old.wait(lambda guest: guest.volumes_work)
         site.record = boot.next(old.id, None, Cause.RELINQUISH)
         new.do(a.StoreIntent(UUID, site.record.term))
