@@ -785,7 +785,7 @@ def test_learner_of_a_guest_that_is_returned_can_become_its_standby(fault: str, 
     world = Cluster()
     learner = world.host("c")
     apply_all(world, "power-off a; toolstack b fails")
-    assert world.run(60, lambda: learner.record.complete_generation if is_complete else learner.record.replicas)
+    assert world.run(60, lambda: bool(learner.record.complete_generation if is_complete else learner.record.replicas))
     apply_all(world, f"storage b fails; {fault}; power-on a; wait 60; {then}; power-off b")
     apply_all(world, "power-on c; wait 5; start-guest; wait 60")
     assert {world.etcd.record.owner, world.etcd.record.standby} == {world.host("a").id, learner.id}
