@@ -222,6 +222,19 @@ def only_standby_returns(site: Site) -> None:
 
 
 @step(after=protect)
+def first_boot_fails(site: Site) -> None:
+    """Both hosts lose power. The standby fails to boot the guest, and loses its volume. The former owner boots it."""
+    a, b = site.a, site.b
+    b.run("mv /srv/xen/web/vmlinuz /srv/xen/web/vmlinuz.old; sync")
+    site.cut_power(b, a)
+    with b.logs("(?i)boot.* has failed"):
+        b.power_on()
+    b.run("dmsetup wipe_table --force vg-web")
+    a.power_on()
+    site.served_by(a, booted=True)
+
+
+@step(after=protect)
 def restored_volume(site: Site) -> None:
     """The volume of a crashed owner is rolled back to a snapshot. It does not become a standby with that content."""
     a, b = site.a, site.b
