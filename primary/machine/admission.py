@@ -53,6 +53,10 @@ class Admission:
         """Return whether the throttle is disabled because it has recently stalled the guest for too long."""
         return now < self._failed[1] and self._failed[0] > self._most_bytes
 
+    def backoff_left(self, now: int) -> int:
+        """Return the ns until the backoff after the last failure ends; 0: it has ended."""
+        return max(self._failed[1] - now, 0)
+
     def admits(self, now: int) -> bool:
         """Return whether the guest may be throttled: its writes for one client request can be replicated in time."""
         return self.shortfall(now) <= 1

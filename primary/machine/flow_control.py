@@ -79,6 +79,8 @@ class FlowControl:
         self._log_full = False  # see write_log_full()
         self._counted_ns = now
         self._peak_rate = 0.0  # bytes/ns
+        self._is_admitted = True  # at the last pre-copy part after the first pass
+        self._outruns = False  # between the last two pre-copy parts, the guest has written too fast to converge freely
         self.sample_at = NEVER  # when the driver has to report BurstSampled
         self.precopy_ns = now  # when the last pre-copy part has cleaned the dirty log; the machine sets it
         # The run time:
@@ -146,7 +148,8 @@ class FlowControl:
         Parts are kept small because a throttled guest stays suspended for about as long as a part takes.
         """
         window = self.window
-        in_sync = max(window.sync_part_bytes, min(window.bulk_part_bytes, round(BULK_SHARE * self._memory)))
+        bulk = min(window.bulk_part_bytes, round(BULK_SHARE * self._memory)) if self._is_admitted else 0
+        in_sync = max(window.sync_part_bytes, bulk)
         pages = max((in_sync if self.is_interrupted else window.nbytes) // PAGE_SIZE, 1)
         return None if self.is_interrupted and pages >= self._policy.arena_pages else pages
 
@@ -170,6 +173,10 @@ class FlowControl:
     def is_in_control(self, now: int) -> bool:
         """Return whether flow control limits the backlog to the window, so that the guest cannot outrun replication."""
         return self._ceiling is None and now >= self._limited_until
+
+    def is_futile(self, now: int) -> bool:
+        """Return whether pre-copy cannot converge now: the guest writes too fast, and may not be throttled."""
+        return self.admission.is_overloaded(now) or (self._outruns and self.admission.is_backing_off(now))
 
     def status(self, now: int) -> ThrottleStatus | None:
         """Return how much the guest was throttled in the last STATUS_NS, and why. None: it was not throttled."""
@@ -318,6 +325,9 @@ class FlowControl:
     def precopied(self, part: Staged, now: int) -> bool:
         """Record a staged pre-copy part. Return True if the remaining dirty pages are few enough for the checkpoint."""
         self.hot.reset()
+        dirtied = (part.left + part.pages) * PAGE_SIZE - self._memory
+        self._is_admitted = part.first_pass or self.admission.admits(now)
+        self._outruns = dirtied * self.window.ns_per_byte > CONVERGENCE * (now - self._counted_ns)
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
         self.sample_at = NEVER if self.is_suspended else self.precopy_ns + BURST_NS
         if self._memory <= self.window.nbytes:
@@ -325,7 +335,7 @@ class FlowControl:
             return True
         self._precopy_budget -= part.pages
         # In the first pass a throttle gains nothing: even a slow guest has the time to dirty all of its working set.
-        if part.first_pass or (self.is_suspended and self._precopy_budget < 0) or not self.admission.admits(now):
+        if part.first_pass or (self.is_suspended and self._precopy_budget < 0) or not self._is_admitted:
             self.interrupt()
         elif self._ceiling is not None:
             self._ceiling = min(self._ceiling - CONVERGENCE * part.pages * PAGE_SIZE, self._memory + self.window.nbytes)

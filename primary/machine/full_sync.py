@@ -46,6 +46,7 @@ class FullSync:
         self._least_left: int | None = None  # bytes left at the last gain
         self._gained_ns = 0  # its time, plus the time since that does not count
         self._transmitting_ns = 0  # see transmitted()
+        self._repeated_ns = 0  # the part of it since the last gain or restart in which earlier work was repeated
 
     @property
     def left(self) -> int:
@@ -57,6 +58,11 @@ class FullSync:
         self.has_begun, self._share = False, float(peer_empty)
         self._disk_left, self._memory_left = 0, ram_pages * PAGE_SIZE
         self._scanned = self._staged = 0
+        self._start_over()
+
+    def _start_over(self) -> None:
+        """Count the time of the last attempt towards the stall after all, because it has only repeated earlier work."""
+        self._gained_ns, self._repeated_ns = self._gained_ns - self._repeated_ns, 0
 
     def complete(self) -> None:
         """Record that the sync is complete, and reset the progress that is kept across sessions."""
@@ -89,12 +95,13 @@ class FullSync:
     def transmitted(self, total_ns: int, now: int) -> None:
         """Exclude the time in which the link was busy from the timeout after which this sync counts as stalled.
 
-        Other syncs do not queue behind a stalled one. `total_ns`: the link's total busy time so far. Nothing is
-        excluded while the sync repeats an earlier session's work.
+        Other syncs do not queue behind a stalled one. `total_ns`: the link's total busy time so far. The time in
+        which the sync repeats earlier work is excluded only until it starts over again.
         """
-        if self._least_left is not None and self.left <= self._least_left:
-            self._gained_ns = min(self._gained_ns + total_ns - self._transmitting_ns, now)
-        self._transmitting_ns = total_ns
+        excluded_ns, self._transmitting_ns = min(total_ns - self._transmitting_ns, now - self._gained_ns), total_ns
+        self._gained_ns += excluded_ns
+        if self._least_left is not None and self.left > self._least_left:
+            self._repeated_ns += excluded_ns
 
     # ------------------------------------------------------------ disks
 
@@ -102,6 +109,7 @@ class FullSync:
         """Record that the disk resync has `left` bytes left. The number grows when a resync starts or restarts."""
         copied, self._disk_left = self._disk_left - left, left
         if copied < 0:
+            self._start_over()
             self._marks = ((self.left, now),) * 2
         self._advance(max(copied, 0), now)
 
@@ -162,6 +170,6 @@ class FullSync:
         if self._rate is not None:
             self._credit -= copied
         if self._least_left is None or self.left <= self._least_left - MIN_GAIN_BYTES:
-            self._least_left, self._gained_ns = self.left, now
+            self._least_left, self._gained_ns, self._repeated_ns = self.left, now, 0
         if now - self._marks[1][1] >= SPEED_WINDOW_NS:
             self._marks = (self._marks[1], (self.left, now))

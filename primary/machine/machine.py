@@ -379,10 +379,8 @@ class PrimaryMachine:
                 self._on_stage_failed(event)
             case e.WriteLogOverflow():
                 self._alarm_once(event, problems.WRITE_LOG_OVERFLOW)
-                if self.sync_may_wait and self.flow.window.oldest_ns(self._now) > self.policy.suspension_limit_ns:
-                    self.flow.admission.failed(self.flow.window.parts[0].nbytes, self._now)
+                self._next.write_log_overflowed(self._now, in_sync=self.sync_may_wait)
                 self._enter(PrimaryState.SYNCING, problems.WRITE_LOG_OVERFLOW)
-                self._next.start_sync()
             case e.ReplicaUnreadable(problem):
                 if self.state is PrimaryState.PROTECTED:
                     self._enter(PrimaryState.SYNCING, problem)

@@ -10,12 +10,15 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.flow_control import FlowControl
 from checkpointd.primary.machine.scheduler import Scheduler, Trigger
 from checkpointd.primary.machine.suspend_retry import SuspendRetry
+from checkpointd.primary.machine.window import SYNC_PART_NS
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.policy import PrimaryPolicy
 
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
-PROBE_INTERVAL_NS = 10_000_000_000  # between the parts of a sync that cannot converge; it uses a tenth of the link
+# A sync that cannot converge uses the link for about a tenth of the time, so that other guests' epochs are not delayed.
+PROBE_FACTOR = 10
+PROBE_INTERVAL_NS = PROBE_FACTOR * SYNC_PART_NS  # between its pre-copy parts
 QUEUE_POLL_NS = 50_000_000  # between polls of a queued sync; the default heartbeat wakes the loop that often anyway
 # While heartbeats are late, a sync polls less often. It keeps within these limits, because a client may wait for a disk
 # write meanwhile: in ns, and as a share of --max-output-delay.
@@ -96,6 +99,7 @@ class NextEpoch:
         self._log_full = False  # the write log has been half full since the last part
         self._flushed: int | None = None  # bytes of disk writes since a flush first delayed this epoch's suspend
         self._postponements_left = 0  # of the checkpoint that ends the sync
+        self._most_writes = 0  # bytes of disk writes in the largest part since the sync has last started
 
     @property
     def is_flushing(self) -> bool:
@@ -208,7 +212,26 @@ class NextEpoch:
         self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.PRECOPY
         self.starts_resync = self.has_resync = self._policy.disks
         self._after_disks, self._postponements_left = CapturePhase.PRECOPY, MAX_POSTPONEMENTS
+        self._most_writes = 0
         self.flow.interrupt()
+
+    def write_log_overflowed(self, now: int, *, in_sync: bool) -> None:
+        """Start the sync again, because the write log has lost writes. `in_sync`: no output is buffered.
+
+        If the parts have taken too long for backpressure, the log would overflow again at once. So the sync backs off.
+        """
+        window, admission = self.flow.window, self.flow.admission
+        nbytes = max(self._most_writes, window.parts[0].nbytes if window.parts else 0)
+        if in_sync and max(window.oldest_ns(now), window.transfer_ns(nbytes)) > self._policy.suspension_limit_ns:
+            admission.failed(nbytes, now)
+            self._sync_waits = False
+            self.delay_sync(now + min(PROBE_FACTOR * window.transfer_ns(nbytes), admission.backoff_left(now)))
+        self.start_sync()
+
+    def delay_sync(self, until: int) -> None:
+        """Capture no part of the sync before the time `until`."""
+        self._not_before = until
+        self.stall.progressed(until)
 
     def disks_full(self, now: int, *, awaits_acks: bool) -> None:
         """Record that the write log is half full, and send its writes as separate parts unless a checkpoint is near.
@@ -268,7 +291,7 @@ class NextEpoch:
     def staged(self, event: e.Staged, now: int) -> None:
         """Record that a part was captured, and choose what the next one contains. A checkpoint starts a new epoch."""
         self._sync_waits, self._log_full = event.sync_waits, False
-        self.is_failing = False
+        self.is_failing, self._most_writes = False, max(self._most_writes, event.writes)
         if self._flushed is not None:
             self._flushed += event.writes
         self.flow.captured(now)
@@ -289,9 +312,9 @@ class NextEpoch:
         if self.flow.precopied(event, now):
             self.phase = CapturePhase.CHECKPOINT
             self.scheduler.precopied(now)
-        elif not event.first_pass and self.flow.admission.is_overloaded(now):
-            self._not_before, self._sync_waits = now + PROBE_INTERVAL_NS, True
-            self.stall.progressed(self._not_before)
+        elif not event.first_pass and self.flow.is_futile(now):
+            self._sync_waits = True
+            self.delay_sync(now + PROBE_INTERVAL_NS)
 
     def _disks_staged(self, event: e.Staged, now: int) -> None:
         if event.sync_waits or event.writes or event.to_copy < self._to_copy:

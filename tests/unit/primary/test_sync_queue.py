@@ -138,6 +138,32 @@ def test_equal_syncs_on_a_slow_link_complete_one_after_another(world: World) -> 
     assert sorted(world.run(200)) == [0, 0, 0, 20]
 
 
+@pytest.mark.parametrize("restarts", [1, 2])
+def test_syncs_on_a_slow_link_stay_queued_after_an_interruption(world: World, restarts: int) -> None:
+    """A sync that starts over has to repeat its work, and gains nothing for minutes."""
+    for _ in range(4):
+        world.guests.append(SlowGuest(world, "ab", 0, 100))
+    world.run(400)
+    for _ in range(restarts):
+        for guest in world.guests:
+            guest.memory = 100
+            guest.sync.start(100 * PAGES, peer_empty=True)
+        world.run(10)
+    world.run(40)
+    assert sorted(world.run(100))[:3] == [0, 0, 0]
+
+
+def test_sync_that_keeps_starting_over_on_a_slow_link_does_not_block_the_queue(world: World) -> None:
+    world.guests += [first := SlowGuest(world, "ab", 0, 100)]
+    world.run(400)
+    second = world.add("ab", 100_000)
+    for _ in range(3):
+        first.memory = 100
+        first.sync.start(100 * PAGES, peer_empty=True)
+        world.run(20)
+    assert world.run(1)[1] == 100, second.driver.status()
+
+
 def test_sync_that_waits_for_its_standby_does_not_occupy_its_owner(world: World) -> None:
     for route, size in (("db", 2000), ("ab", 3000), ("ac", 4000)):
         world.add(route, size)

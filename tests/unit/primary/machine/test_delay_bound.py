@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import pytest
 
 from checkpointd.primary.machine import PrimaryState, admission, policy
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
-from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, SECOND, Guest, Host, Load
+from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, RING, SECOND, Guest, Host, Load
 from tests.support.rigs.primary_machine import BASE, MS
 
 LIMIT = BASE.max_output_delay_ns
@@ -121,6 +121,61 @@ def test_guest_that_cannot_be_protected_keeps_its_speed_and_spares_the_link() ->
     host.measure(600)
     assert (guest.work_ns, guest.states) == (600 * SECOND, [PrimaryState.SYNCING])
     assert guest.sent - sent < 0.15 * 600 * host.link
+
+
+def backing_off() -> tuple[Host, Guest]:
+    """Return a guest whose samples are small, but whose throttle has stalled it for too long on 8 Mb/s."""
+    guest = client_of(Load(64 * MIB, 2e6), 96 * MIB)
+    guest.thaw_bytes = 64 * MIB
+    host = Host([guest], 8 * MEGABIT)
+    host.run(600)
+    assert guest.machine.flow.admission.is_backing_off(host.now + 120 * SECOND)
+    assert not guest.machine.flow.admission.is_overloaded(host.now)
+    return host, guest
+
+
+def test_sync_spares_the_link_while_its_throttle_backs_off() -> None:
+    host, guest = backing_off()
+    sent = guest.sent
+    host.run(120)
+    assert guest.sent - sent < 0.3 * 120 * host.link
+
+
+def test_sync_completes_soon_after_the_load_ends_although_its_throttle_backs_off() -> None:
+    host, guest = backing_off()
+    guest.load, guest.thaw_bytes = Load(), 0
+    host.protect(within_s=15 + 64 * MIB / host.link)
+
+
+@dataclass
+class DiskWriter(Guest):
+    """Without backpressure, its writes overflow a full write log instead of waiting."""
+
+    has_overflowed: bool = False
+
+    def run(self, start: int, end: int) -> None:
+        super().run(start, end)
+        self.has_overflowed |= self._ring_used >= RING - 1 and not self.machine.backpressure
+
+    def _execute(self, step: e.Instruction, now: int) -> None:
+        if isinstance(step, e.CaptureDisks) and step.start_resync:
+            self._writes, self.has_overflowed = 0, False
+        if isinstance(step, e.CaptureDisks | e.Precopy) and self.has_overflowed:
+            self._result = now, e.WriteLogOverflow()
+        else:
+            super()._execute(step, now)
+
+
+@pytest.mark.parametrize("megabits", [10, 50])
+def test_sync_whose_write_log_keeps_overflowing_spares_the_link_until_the_load_ends(megabits: int) -> None:
+    guest = DiskWriter(Load(disk_rate=10 * megabits * MEGABIT), GIB, think_ns=1000 * SECOND)
+    host = Host([guest], megabits * MEGABIT)
+    host.run(900)
+    sent = guest.sent
+    host.run(900)
+    assert guest.sent - sent < 0.2 * 900 * host.link
+    guest.load = Load()
+    host.protect(within_s=(11 * RING + 1.1 * guest.ram) / host.link)
 
 
 def test_link_of_the_reported_rate_protects_the_guest() -> None:
