@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import Domain, HostIdentity, PeerEndpoint
 from checkpointd.native import DigestKey
+from checkpointd.primary.backoff_file import BackoffFile
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems, translation
+from checkpointd.primary.machine.output_delay import Backoff
 from checkpointd.primary.send import SendSession
 from checkpointd.util.clock import Clock
 from checkpointd.wire import messages
@@ -69,6 +71,7 @@ class SecondaryPeer:
         settings: messages.Settings,
         *,
         lossless: bool,
+        backoffs: BackoffFile,
     ) -> None:
         """Begin the first session. `record` is the guest's ownership record at the engine's start.
 
@@ -76,6 +79,7 @@ class SecondaryPeer:
         option lets output or disk writes bypass replication.
         """
         self._lossless = lossless
+        self._backoffs = backoffs
         self._domain = domain
         self._record = record
         self._links = links
@@ -130,6 +134,11 @@ class SecondaryPeer:
             lossless=self._lossless,
         )
 
+    def leave_backoff(self, backoff: Backoff | None) -> None:
+        """Store `backoff` for the guest's next engine with the same process of the secondary, or remove it if None."""
+        if self._process:
+            self._backoffs.store(self._process, backoff)
+
     def receive(self, session: int, message: messages.Message, *, expects_replica: bool) -> SessionMessage | None:
         """Filter a message from the secondary: return it with its session for the epoch loop, or None to skip it.
 
@@ -160,4 +169,5 @@ class SecondaryPeer:
             # Not e.RefusedReceived: the secondary has accepted the session, and may have a replica.
             problem = problems.receive_buffer_too_small(message.epoch_limit_bytes, self._part_bytes)
             return e.Unprotectable(problem, accepted=True)
-        return translation.hello_acked(message, same_process=same)
+        event = translation.hello_acked(message, same_process=same)
+        return event if same else replace(event, backoff=self._backoffs.load(message.secondary))

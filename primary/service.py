@@ -28,6 +28,7 @@ from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import Domain
 from checkpointd.hypervisor.capacity import total_memory
+from checkpointd.primary.backoff_file import BackoffFile
 from checkpointd.primary.buffer_driver import BufferDriver
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.colo_driver import ColoDriver, ColoEvent
@@ -222,7 +223,8 @@ class PrimaryService:
         network = messages.ClientNetwork(None, uplinked_bridges(attachments), options.secondary.addresses)
         settings = _settings(options, self._machine.policy, network)
         lossless = self._machine.policy.lossless_failover
-        self._peer = SecondaryPeer(domain, stored, links, largest_part, settings, lossless=lossless)
+        backoffs = BackoffFile(options.run_dir, info, links.endpoint.host, clock)
+        self._peer = SecondaryPeer(domain, stored, links, largest_part, settings, lossless=lossless, backoffs=backoffs)
         self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
@@ -674,6 +676,7 @@ class PrimaryService:
             case e.Exit(status, unanswered):
                 if unanswered is not None:
                     self._domain.supervisor.hand_over(translation.final_message(unanswered))
+                self._peer.leave_backoff(self._machine.backoff if status.detached or status.decision else None)
                 self._exit_status = replace(status, guest=self._domain.ended())
             case _:
                 assert_never(step)

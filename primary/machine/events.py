@@ -17,6 +17,7 @@ from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.exit_status import ExitStatus
+    from checkpointd.primary.machine.output_delay import Backoff
     from checkpointd.primary.machine.policy import PrimaryPolicy
     from checkpointd.primary.machine.scheduler import Trigger
     from checkpointd.primary.machine.sizing import Sizes
@@ -82,6 +83,7 @@ class HelloAcked:
     has_replica: bool = True  # the secondary has an epoch from which it could run the guest
     last_epoch: int = 0  # the highest epoch number that the secondary has seen; numbering continues above it
     replica_epoch: int | None = None  # with `has_replica`: that epoch
+    backoff: Backoff | None = None  # without `same_process`: what an earlier engine has left for this process
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,6 @@ class PendingInvalidation:
 
     request: e.SendInvalidate
     next_reason: Problem  # the reason of the state `connecting` that follows
-    backoff_ns: int = 0  # delay before the new session's full sync
     began_ns: int = 0  # when it was requested, or the secondary has reconnected
     sent_ns: int = 0  # when the request was last sent
 

@@ -52,7 +52,7 @@ from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
-from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, OutputDelayLimit, reply_ns
+from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, Backoff, OutputDelayLimit, reply_ns
 from checkpointd.primary.machine.scheduler import NEVER, Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
@@ -310,6 +310,7 @@ class PrimaryMachine:
             self._exit(ExitStatus(0, problems.DETACHED, detached=True))
         elif isinstance(event, e.PolicyChanged):
             self._set_policy(self.policy.changed_to(event.policy, now))
+            self._delay_limit.end_wait()
         elif isinstance(event, e.FenceDelayChanged):
             self._arbiter.set_fence_delay(event.delay_ns)
         elif isinstance(event, e.FitnessChanged):
@@ -575,6 +576,8 @@ class PrimaryMachine:
         self.peer_up, self._was_declined = True, False
         had_session, self._had_session = self._had_session, True
         self._next.stall.resume(self._now)
+        if not event.same_process:
+            self._delay_limit.peer_changed(event.backoff)
         if self._shutdown is not None:
             self._send_request(self._shutdown)  # it may have been lost with the connection
         elif self.state is PrimaryState.CONNECTING:
@@ -588,17 +591,15 @@ class PrimaryMachine:
         else:
             self._resume_session()
 
-    def _new_session(self, reason: Problem | None, backoff_ns: int = 0) -> None:
-        """Request a new session. Its full sync starts after `backoff_ns`."""
+    def _new_session(self, reason: Problem | None) -> None:
         self._enter(PrimaryState.CONNECTING, reason)
         self._emit(e.NewSession())
-        self._next.back_off(self._now, backoff_ns)
 
     def _start_session(self, event: e.HelloAcked) -> None:
         if not event.has_replica:
             self._peer_has_no_replica()
-        self._next.stall.progressed(self._now)
-        self._next.skip_to(event.last_epoch)
+        sync_at = self._now if self.output.buffering else self._delay_limit.sync_at(self._now)
+        self._next.start_session(event.last_epoch, sync_at)
         self.acked_epoch, self._earlier_epoch = None, event.replica_epoch if self.output.buffering else None
         self._discard_in_flight()
         self._emit(e.StartFullSync(peer_empty=not event.has_image))
@@ -810,7 +811,8 @@ class PrimaryMachine:
             self._emit(e.ReleaseOutput(head.closed))  # first, because clients are waiting
         self._emit(e.ClearDirty(head.arena, head.epoch))
         self.acked_epoch, self._retry_after_ns, self._has_resumed = head.epoch, FIRST_RETRY_NS, False
-        self._delay_limit.acked(self._now)
+        if self._invalidation is None:  # otherwise the ack is too late, and the guest does not stay protected
+            self._delay_limit.acked(self._now)
         self.scheduler.acked(self._now - head.staged_ns, self._now)
         if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
             self._enter(PrimaryState.PROTECTED, None)
@@ -912,8 +914,7 @@ class PrimaryMachine:
         ):
             cause = problems.SUSPEND_TIMEOUT if self._next.suspend.problem else problems.OUTPUT_DELAY_EXCEEDED
             self._emit(e.Alarm(problems.releasing_output(cause)))
-            reason, backoff_ns = self._delay_limit.exceeded(cause, self._now)
-            self._invalidate(PendingInvalidation(e.SendInvalidate(cause), reason, backoff_ns))
+            self._invalidate(PendingInvalidation(e.SendInvalidate(cause), self._delay_limit.exceeded(cause, self._now)))
 
     def _invalidate(self, invalidation: PendingInvalidation) -> None:
         if self.state not in (*REPLICATING, *INTERRUPTED):
@@ -950,7 +951,7 @@ class PrimaryMachine:
             self._exit(shutdown.status)
         elif (invalidation := self._invalidation) is not None:
             self._unplug(problems.REPLICA_INVALIDATED)
-            self._new_session(invalidation.next_reason, invalidation.backoff_ns)
+            self._new_session(invalidation.next_reason)
 
     # ------------------------------------------------------------ switchover
 

@@ -45,17 +45,13 @@ class StallTimer:
     def progressed(self, now: int) -> None:
         self._progress_ns = max(self._progress_ns, now)
 
-    def extend(self, time_ns: int) -> None:
-        """Postpone the expiry of --stall-timeout by `time_ns`, which may be negative."""
-        self._progress_ns += time_ns
-
     def suspend(self, now: int) -> None:
         if self._suspended_ns is None:
             self._suspended_ns = now
 
     def resume(self, now: int) -> None:
         if self._suspended_ns is not None:
-            self.extend(now - self._suspended_ns)
+            self._progress_ns += now - self._suspended_ns
             self._suspended_ns = None
 
     def expired(self, now: int) -> bool:
@@ -203,9 +199,14 @@ class NextEpoch:
         self.flow.window.discard()
         self.flow.interrupt()
 
-    def skip_to(self, number: int) -> None:
-        """Raise the epoch number to at least `number`, the highest that the secondary has seen. Call discard() next."""
-        self.number = max(self.number, number)
+    def start_session(self, last_epoch: int, sync_at: int) -> None:
+        """Prepare for a new session, whose full sync starts at the time `sync_at`. Call discard() next.
+
+        The epoch number is raised to at least `last_epoch`, the highest that the secondary has seen.
+        """
+        self.number = max(self.number, last_epoch)
+        self.suspend.problem = None  # unknown until the checkpoint that ends the sync
+        self._delay_sync(sync_at)
 
     def start_sync(self) -> None:
         """Start a sync: the next parts resync the disks, if there are any, and then pre-copy memory."""
@@ -225,10 +226,10 @@ class NextEpoch:
         if in_sync and max(window.oldest_ns(now), window.transfer_ns(nbytes)) > self._policy.suspension_limit_ns:
             admission.failed(nbytes, now)
             self._sync_waits = False
-            self.delay_sync(now + min(PROBE_FACTOR * window.transfer_ns(nbytes), admission.backoff_left(now)))
+            self._delay_sync(now + min(PROBE_FACTOR * window.transfer_ns(nbytes), admission.backoff_left(now)))
         self.start_sync()
 
-    def delay_sync(self, until: int) -> None:
+    def _delay_sync(self, until: int) -> None:
         """Capture no part of the sync before the time `until`."""
         self._not_before = until
         self.stall.progressed(until)
@@ -314,7 +315,7 @@ class NextEpoch:
             self.scheduler.precopied(now)
         elif not event.first_pass and self.flow.is_futile(now):
             self._sync_waits = True
-            self.delay_sync(now + PROBE_INTERVAL_NS)
+            self._delay_sync(now + PROBE_INTERVAL_NS)
 
     def _disks_staged(self, event: e.Staged, now: int) -> None:
         if event.sync_waits or event.writes or event.to_copy < self._to_copy:
@@ -366,9 +367,3 @@ class NextEpoch:
         self.stall.progressed(self.suspend.delayed(event, now, buffering=buffering, flushing=self.is_flushing))
         if self.suspend.problem and (self._log_full or event.disks_full):
             self.disks_full(now, awaits_acks=False)
-
-    def back_off(self, now: int, backoff_ns: int) -> None:
-        """Delay the next full sync by `backoff_ns`."""
-        self._not_before = now + backoff_ns
-        self.stall.extend(backoff_ns)
-        self.suspend.problem = None  # unknown until the checkpoint that ends the sync

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
+
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.policy import MIN_INTERVALS, PrimaryPolicy
+from checkpointd.util.codec import serializable
 from checkpointd.util.problem import Problem
 
 RECONNECT_GRACE_NS = 1_000_000_000  # time for a reconnected secondary to send its outstanding acks
@@ -29,6 +32,16 @@ def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int | None = None) 
     return round(min(needed_ns, MAX_REPLY_FRACTION * policy.max_output_delay_ns))
 
 
+@serializable
+@dataclass(frozen=True, slots=True)
+class Backoff:
+    """How often in a row the limit was exceeded with one process of a secondary. It outlasts an engine."""
+
+    consecutive: int
+    until_ns: int  # no full sync starts before this
+    reason: Problem  # of that sync
+
+
 class OutputDelayLimit:
     """Decides when output has been buffered for too long, and how long to back off afterwards.
 
@@ -39,23 +52,41 @@ class OutputDelayLimit:
     def __init__(self) -> None:
         self._postponed_ns: int | None = None  # the last call of postpone()
         self._protected_ns: int | None = None  # time of the first ack since the limit was last exceeded
-        self._consecutive = 0  # how often the limit was exceeded without a reset of the backoff
-        self._backoff_until_ns = 0
-        self.resync_reason: Problem | None = None  # set while a full sync that the limit has caused is pending
+        self._backoff: Backoff | None = None
+
+    @property
+    def resync_reason(self) -> Problem | None:
+        """The reason of a full sync that the limit has caused, until an epoch is acked."""
+        return self._backoff.reason if self._backoff and self._protected_ns is None else None
+
+    def backoff(self, now: int) -> Backoff | None:
+        """Return the backoff, also after its wait. None: there is none, or the guest has long been protected since."""
+        return self._backoff if self._protected_ns is None or now - self._protected_ns < BACKOFF_RESET_NS else None
+
+    def sync_at(self, now: int) -> int:
+        """Return the earliest time for the next full sync."""
+        return max(self._backoff.until_ns, now) if self._backoff else now
+
+    def peer_changed(self, backoff: Backoff | None) -> None:
+        """Record that another process of the secondary has replied, for which an earlier engine has left `backoff`."""
+        self._backoff, self._protected_ns = backoff, None
+
+    def end_wait(self) -> None:
+        """Let the next full sync start at once, because a reload may have removed the cause of the backoff."""
+        self._backoff = self._backoff and replace(self._backoff, until_ns=0)
 
     def postpone(self, now: int) -> None:
         """Do not enforce --max-output-delay for now, because the secondary is unreachable or this host may yield."""
         self._postponed_ns = now
 
     def acked(self, now: int) -> None:
-        self.resync_reason = None
         if self._protected_ns is None:
             self._protected_ns = now
 
     def backs_off(self, now: int) -> bool:
         """Return whether the next full sync is being delayed, because late acks have repeatedly exceeded the limit."""
         is_late = self.resync_reason is not None and self.resync_reason.code == problems.OUTPUT_DELAY_EXCEEDED.code
-        return is_late and now < self._backoff_until_ns
+        return is_late and now < self.sync_at(now)
 
     def is_postponed(self, now: int) -> bool:
         return self._postponed_ns is not None and now - self._postponed_ns <= RECONNECT_GRACE_NS
@@ -68,15 +99,13 @@ class OutputDelayLimit:
         is_late = waiting_ns > max(INVALIDATE_FRACTION * limit_ns, MIN_INTERVALS * interval_ns)
         return bool(limit_ns) and is_late and not self.is_postponed(now)
 
-    def exceeded(self, cause: Problem, now: int) -> tuple[Problem, int]:
+    def exceeded(self, cause: Problem, now: int) -> Problem:
         """Record that protection was aborted to release delayed output, because of `cause`.
 
-        Returns the reason to report for the full sync that follows, and the ns to wait before it.
+        Returns the reason to report for the full sync that follows.
         """
-        reset = self._protected_ns is not None and now - self._protected_ns >= BACKOFF_RESET_NS
-        self._protected_ns = None
-        self._consecutive = 1 if reset else self._consecutive + 1
-        backoff_ns = 0 if self._consecutive == 1 else min(BACKOFF_NS << (self._consecutive - 2), MAX_BACKOFF_NS)
-        self._backoff_until_ns = now + backoff_ns
-        self.resync_reason = problems.resync_after(cause, self._consecutive, backoff_ns)
-        return self.resync_reason, backoff_ns
+        consecutive = last.consecutive + 1 if (last := self.backoff(now)) else 1
+        backoff_ns = 0 if consecutive == 1 else min(BACKOFF_NS << (consecutive - 2), MAX_BACKOFF_NS)
+        reason = problems.resync_after(cause, consecutive, backoff_ns)
+        self._backoff, self._protected_ns = Backoff(consecutive, now + backoff_ns, reason), None
+        return reason

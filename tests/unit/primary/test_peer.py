@@ -12,7 +12,9 @@ from checkpointd.wire import messages as m
 
 
 def new_peer() -> SecondaryPeer:
-    return SecondaryPeer(Mock(), Mock(), Mock(), 0, m.Settings(1, False, m.ClientNetwork()), lossless=True)
+    return SecondaryPeer(
+        Mock(), Mock(), Mock(), 0, m.Settings(1, False, m.ClientNetwork()), lossless=True, backoffs=Mock()
+    )
 
 
 def echo(committed: int | None, synced: int = 0) -> m.HeartbeatAck:

@@ -155,6 +155,52 @@ def test_repeatedly_exceeded_delay_backs_off() -> None:
         now += LIMIT + 200 * MS
 
 
+def next_engine(old: p.PrimaryMachine, now: int) -> tuple[p.PrimaryMachine, list[e.Instruction]]:
+    """End the term before INVALIDATE is confirmed, and let the same secondary accept the engine of the next one."""
+    old.handle(e.DetachRequested(), now)
+    machine = MachineWithGuest(BASE, ClusterOwnerArbiter(1), 1, now)
+    hello = e.HelloAcked(same_process=False, has_image=False, has_replica=False, backoff=old.backoff)
+    return machine, machine.handle(hello, now)
+
+
+@pytest.mark.parametrize("ending", ["late ack", "new term", "new session"])
+def test_backoff_grows_however_the_invalidation_ends(ending: str) -> None:
+    machine: p.PrimaryMachine = protected(ClusterOwnerArbiter(1))
+    pause, now = send_next(machine), 200 * MS
+    for backoffs in (0, 1, 2, 4):
+        assert e.SendInvalidate in kinds(tick_waiting(machine, now))
+        if ending == "late ack":
+            machine.handle(e.Acked(pause.epoch, pause.part), now)
+        machine, steps = next_engine(machine, now) if ending == "new term" else (machine, restart_session(machine, now))
+        if ending == "new session" and backoffs:
+            machine.handle(e.ReplicaRejected("audit"), now)
+            steps = machine.handle(e.HelloAcked(same_process=True, has_image=False, has_replica=False), now)
+        assert (e.Precopy not in kinds(steps), machine.backs_off) == (bool(backoffs),) * 2
+        if backoffs:
+            assert reason_code(machine) == "output-delay-exceeded"
+            now += backoffs * BACKOFF_NS
+            assert machine.deadline() == now
+            assert kinds(machine.handle(e.Tick(now), now)) == [e.Precopy]
+        pause = full_sync(machine, now)
+        now += 200 * MS
+
+
+@pytest.mark.parametrize("remedy", ["restart", "reload"])
+def test_restart_of_the_secondary_or_a_reload_ends_the_backoff(remedy: str) -> None:
+    machine = protected()
+    for now in (MS, 2 * LIMIT):
+        tick_waiting(machine, now)
+        if e.Precopy in kinds(restart_session(machine, now)):
+            full_sync(machine, now)
+    assert machine.backs_off
+    if remedy == "restart":
+        machine.handle(e.HelloAcked(same_process=False, has_image=False), now)
+        steps = machine.handle(e.HelloAcked(same_process=True, has_image=False), now)
+    else:
+        steps = machine.handle(e.PolicyChanged(replace(BASE, max_output_delay_ns=2 * LIMIT)), now)
+    assert (e.Precopy in kinds(steps), machine.backs_off) == (True, False)
+
+
 def test_backoff_resets_after_stable_protection() -> None:
     machine = protected()
     tick_waiting(machine, MS)
