@@ -369,7 +369,7 @@ class PrimaryStatus(GuestStatus):
     peer_lost: bool = False  # the secondary has timed out, or does not accept a session
     standby_ready: bool = False  # whether the secondary's last heartbeat has confirmed that it could fail over
     standby_slow: bool = False  # whether the secondary keeps acknowledging epochs later than their size explains
-    backs_off: bool = False  # whether the next sync is delayed, because acks have repeatedly been too late
+    backs_off: bool = False  # whether the sync is delayed, because replication has repeatedly been too slow
     arbiter: ArbiterKind = ArbiterKind.PAIR  # `pair` or `cluster`
     options: OptionsStatus = field(default_factory=OptionsStatus)  # what the epoch loop runs with
     on_peer_loss: str = ""  # `--on-peer-loss`

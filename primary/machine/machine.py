@@ -78,6 +78,8 @@ LAST_RETRY_NS = 30_000_000_000
 # ns; time limit for sending the last disk writes of a guest that has ended. They amount to tens of MiB, such as file
 # system journals, which takes seconds on a slow link. A rebooting guest waits meanwhile.
 LAST_WRITES_NS = 30_000_000_000
+# ns for which a sync cannot converge before another standby is worth a try. That is two samples of admission control.
+TOO_SLOW_NS = 30_000_000_000
 
 
 _CaptureResult = e.Staged | e.StageFailed | e.ArenaOverflow | e.GuestSuspended | e.SuspendDelayed
@@ -200,8 +202,17 @@ class PrimaryMachine:
 
     @property
     def backs_off(self) -> bool:
-        """Whether the next full sync is being delayed, because late acks have repeatedly ended the protection."""
-        return self._delay_limit.backs_off(self._now)
+        """Whether the sync is being delayed, because late acks have repeatedly ended the protection, or because the
+        guest has long written too fast for this secondary.
+        """
+        since = self._next.futile_since
+        is_too_slow = since is not None and self._now - since >= TOO_SLOW_NS and self.shortfall is not None
+        return is_too_slow or self._delay_limit.backs_off(self._now)
+
+    @property
+    def backoff(self) -> Backoff | None:
+        """The backoff after --max-output-delay, for the next engine that the same secondary process accepts."""
+        return self._delay_limit.backoff(self._now)
 
     @property
     def shortfall(self) -> Problem | None:

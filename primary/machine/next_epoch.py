@@ -95,6 +95,7 @@ class NextEpoch:
         self._log_full = False  # the write log has been half full since the last part
         self._flushed: int | None = None  # bytes of disk writes since a flush first delayed this epoch's suspend
         self._postponements_left = 0  # of the checkpoint that ends the sync
+        self.futile_since: int | None = None  # when this epoch's sync first waited because it could not converge
         self._most_writes = 0  # bytes of disk writes in the largest part since the sync has last started
 
     @property
@@ -189,7 +190,7 @@ class NextEpoch:
     def advance(self) -> None:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""
         self.number += 1
-        self.part, self._flushed, self._postponements_left = 0, None, 0
+        self.part, self._flushed, self._postponements_left, self.futile_since = 0, None, 0, None
         self.has_resync = self._sync_waits = False
 
     def discard(self) -> None:
@@ -225,7 +226,7 @@ class NextEpoch:
         nbytes = max(self._most_writes, window.parts[0].nbytes if window.parts else 0)
         if in_sync and max(window.oldest_ns(now), window.transfer_ns(nbytes)) > self._policy.suspension_limit_ns:
             admission.failed(nbytes, now)
-            self._sync_waits = False
+            self._sync_waits, self.futile_since = False, self.futile_since or now
             self._delay_sync(now + min(PROBE_FACTOR * window.transfer_ns(nbytes), admission.backoff_left(now)))
         self.start_sync()
 
@@ -314,7 +315,7 @@ class NextEpoch:
             self.phase = CapturePhase.CHECKPOINT
             self.scheduler.precopied(now)
         elif not event.first_pass and self.flow.is_futile(now):
-            self._sync_waits = True
+            self._sync_waits, self.futile_since = True, self.futile_since or now
             self._delay_sync(now + PROBE_INTERVAL_NS)
 
     def _disks_staged(self, event: e.Staged, now: int) -> None:

@@ -123,6 +123,20 @@ def test_guest_that_cannot_be_protected_keeps_its_speed_and_spares_the_link() ->
     assert guest.sent - sent < 0.15 * 600 * host.link
 
 
+def test_guest_that_stays_too_busy_reports_a_backoff_so_that_its_agent_tries_another_standby() -> None:
+    guest = client_of(Load(8 * MIB, 4e9), 12 * MIB)
+    host = Host([guest], 8 * MEGABIT)
+    host.run(25)
+    assert (bool(guest.machine.shortfall), guest.machine.backs_off) == (True, False)
+    host.run(25)
+    for _ in range(30):
+        host.run(1)
+        assert guest.machine.backs_off
+    guest.load = IDLE
+    host.protect(within_s=40)
+    assert not guest.machine.backs_off
+
+
 def backing_off() -> tuple[Host, Guest]:
     """Return a guest whose samples are small, but whose throttle has stalled it for too long on 8 Mb/s."""
     guest = client_of(Load(64 * MIB, 2e6), 96 * MIB)
