@@ -779,7 +779,7 @@ class PrimaryMachine:
         epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.CHECKPOINT
         if self._last_epoch_due:
             self._switchover.staged(event.pause_ns, self.policy, self._now)
-        self._next.staged(event, self._now)
+        self._next.staged(event, self._now, in_sync=self.sync_may_wait)
         if final or event.pages or event.writes:
             self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
             nbytes = (event.pages - event.empty) * PAGE_SIZE + event.writes

@@ -290,8 +290,11 @@ class NextEpoch:
         self.scheduler.early[Trigger.WINDOW_FULL] += self.flow.is_full
         self.scheduler.start(now)
 
-    def staged(self, event: e.Staged, now: int) -> None:
-        """Record that a part was captured, and choose what the next one contains. A checkpoint starts a new epoch."""
+    def staged(self, event: e.Staged, now: int, *, in_sync: bool) -> None:
+        """Record that a part was captured, and choose what the next one contains. A checkpoint starts a new epoch.
+
+        `in_sync`: the part belongs to a sync, and no output is buffered. Only then may pre-copy pause.
+        """
         self._sync_waits, self._log_full = event.sync_waits, False
         self.is_failing, self._most_writes = False, max(self._most_writes, event.writes)
         if self._flushed is not None:
@@ -314,7 +317,7 @@ class NextEpoch:
         if self.flow.precopied(event, now):
             self.phase = CapturePhase.CHECKPOINT
             self.scheduler.precopied(now)
-        elif not event.first_pass and self.flow.is_futile(now):
+        elif in_sync and not event.first_pass and self.flow.is_futile(now):
             self._sync_waits, self.futile_since = True, self.futile_since or now
             self._delay_sync(now + PROBE_INTERVAL_NS)
 

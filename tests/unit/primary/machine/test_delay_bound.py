@@ -161,6 +161,16 @@ def test_sync_completes_soon_after_the_load_ends_although_its_throttle_backs_off
     host.protect(within_s=15 + 64 * MIB / host.link)
 
 
+def test_precopy_of_a_protected_guest_does_not_pause_while_its_throttle_backs_off() -> None:
+    guest = Guest(Load(64 * MIB, 4e9), 96 * MIB, arena=8 * MIB, request_ns=2 * MS, think_ns=200 * MS)
+    host = slowed(guest, GIGABIT)
+    guest.machine.flow.admission.failed(GIB, host.now)
+    host.run(1)
+    guest.load = IDLE
+    host.run(10)
+    assert guest.states == [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+
+
 @dataclass
 class DiskWriter(Guest):
     """Without backpressure, its writes overflow a full write log instead of waiting."""
