@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from checkpointd.primary.machine.output_delay import Backoff
+from checkpointd.primary.machine.events import Backoff
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity, identity_of

@@ -11,7 +11,6 @@ from checkpointd.native import DigestKey
 from checkpointd.primary.backoff_file import BackoffFile
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems, translation
-from checkpointd.primary.machine.output_delay import Backoff
 from checkpointd.primary.send import SendSession
 from checkpointd.util.clock import Clock
 from checkpointd.wire import messages
@@ -134,7 +133,7 @@ class SecondaryPeer:
             lossless=self._lossless,
         )
 
-    def leave_backoff(self, backoff: Backoff | None) -> None:
+    def leave_backoff(self, backoff: e.Backoff | None) -> None:
         """Store `backoff` for the guest's next engine with the same process of the secondary, or remove it if None."""
         if self._process:
             self._backoffs.store(self._process, backoff)

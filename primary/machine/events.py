@@ -11,13 +11,13 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import EndReason, SuspendState
+from checkpointd.util.codec import serializable
 from checkpointd.util.errors import ProtectionLostError
 from checkpointd.util.fitness import Fault, Fitness
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.exit_status import ExitStatus
-    from checkpointd.primary.machine.output_delay import Backoff
     from checkpointd.primary.machine.policy import PrimaryPolicy
     from checkpointd.primary.machine.scheduler import Trigger
     from checkpointd.primary.machine.sizing import Sizes
@@ -70,6 +70,16 @@ class FenceDelayChanged:
     """A reload of the options has set the delay before the secondary is fenced. An unchanged delay has no effect."""
 
     delay_ns: int | None  # from the last contact to the fence; None: never fence
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class Backoff:
+    """How often in a row --max-output-delay was exceeded with one process of a secondary. It outlasts an engine."""
+
+    consecutive: int
+    until_ns: int  # no full sync starts before this
+    reason: Problem  # of that sync
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -52,7 +52,7 @@ from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
-from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, Backoff, OutputDelayLimit, reply_ns
+from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, OutputDelayLimit, reply_ns
 from checkpointd.primary.machine.scheduler import NEVER, Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
@@ -210,7 +210,7 @@ class PrimaryMachine:
         return is_too_slow or self._delay_limit.backs_off(self._now)
 
     @property
-    def backoff(self) -> Backoff | None:
+    def backoff(self) -> e.Backoff | None:
         """The backoff after --max-output-delay, for the next engine that the same secondary process accepts."""
         return self._delay_limit.backoff(self._now)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from checkpointd.primary.machine import problems
+from checkpointd.primary.machine.events import Backoff
 from checkpointd.primary.machine.policy import MIN_INTERVALS, PrimaryPolicy
-from checkpointd.util.codec import serializable
 from checkpointd.util.problem import Problem
 
 RECONNECT_GRACE_NS = 1_000_000_000  # time for a reconnected secondary to send its outstanding acks
@@ -30,16 +30,6 @@ def reply_ns(policy: PrimaryPolicy, delay_ns: int, stall_ns: int | None = None) 
     if stall_ns is not None:
         needed_ns = min(needed_ns + stall_ns, NEW_TERM_TIMEOUTS * policy.peer_timeout_ns)
     return round(min(needed_ns, MAX_REPLY_FRACTION * policy.max_output_delay_ns))
-
-
-@serializable
-@dataclass(frozen=True, slots=True)
-class Backoff:
-    """How often in a row the limit was exceeded with one process of a secondary. It outlasts an engine."""
-
-    consecutive: int
-    until_ns: int  # no full sync starts before this
-    reason: Problem  # of that sync
 
 
 class OutputDelayLimit:

@@ -11,7 +11,7 @@ import pytest
 from checkpointd.primary import backoff_file
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
-from checkpointd.primary.machine.output_delay import Backoff
+from checkpointd.primary.machine.events import Backoff
 from checkpointd.primary.peer import SecondaryPeer, SessionMessage
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.wire import messages as m

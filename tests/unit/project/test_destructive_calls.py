@@ -128,6 +128,7 @@ REVIEWED = {
         "hypervisor.xen.toolstack.last_domain": "replace unlink write_bytes",
         "hypervisor.xen.toolstack.lifecycle": "unlink write_text",
         "hypervisor.xen.toolstack.monitor": "open open",
+        "primary.backoff_file": "unlink write_bytes",
         "primary.slot_table": "O_RDWR pwrite",
         "secondary.disk.baselines": "put remove",
         "secondary.drill.results": "put",
