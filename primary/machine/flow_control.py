@@ -49,6 +49,7 @@ MAX_COUNT_GAP_NS: Final = 50_000_000  # a sudden burst runs unthrottled for this
 MIN_COUNT_STEP: Final = 0.125  # of the window; a backlog that stays just below its limit is not counted continuously
 PEAK_HALF_LIFE_NS: Final = 2 * SECOND  # outlasts the gaps between bursts, such as those of a garbage collector
 CONVERGENCE: Final = 0.5  # the ceiling falls by this share of each part, so pre-copy sends at most twice the backlog
+MAX_FREE_SHARE: Final = 0.9  # of what is sent; pre-copy of a guest that dirties less converges without a throttle
 MAX_CHECKPOINT_FILL: Final = 0.875  # of an arena; the final harvest adds the pages that backends have mapped
 MAX_LAST_PART: Final = 1.25  # of a sync's other parts; a throttled guest's backlog is slightly above the window
 BULK_SHARE: Final = 0.25  # of the backlog, at most, in an enlarged part, so that the last parts of a sync are small
@@ -327,7 +328,7 @@ class FlowControl:
         self.hot.reset()
         dirtied = (part.left + part.pages) * PAGE_SIZE - self._memory
         self._is_admitted = part.first_pass or self.admission.admits(now)
-        self._outruns = dirtied * self.window.ns_per_byte > CONVERGENCE * (now - self._counted_ns)
+        self._outruns = dirtied * self.window.ns_per_byte > MAX_FREE_SHARE * (now - self._counted_ns)
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
         self.sample_at = NEVER if self.is_suspended else self.precopy_ns + BURST_NS
         if self._memory <= self.window.nbytes:

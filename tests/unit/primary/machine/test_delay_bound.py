@@ -161,6 +161,14 @@ def test_sync_completes_soon_after_the_load_ends_although_its_throttle_backs_off
     host.protect(within_s=15 + 64 * MIB / host.link)
 
 
+@pytest.mark.parametrize("share", [0.3, 0.6, 0.8])
+def test_sync_that_converges_without_a_throttle_does_not_pause_while_that_backs_off(share: float) -> None:
+    """The guest writes at `share` of the link's speed."""
+    guest = client_of(Load(2 * GIB, share * GIGABIT), 2 * GIB)
+    guest.machine.flow.admission.failed(GIB, 600 * SECOND)
+    Host([guest]).protect(within_s=1.2 * guest.ram / GIGABIT / (1 - share))
+
+
 def test_precopy_of_a_protected_guest_does_not_pause_while_its_throttle_backs_off() -> None:
     guest = Guest(Load(64 * MIB, 4e9), 96 * MIB, arena=8 * MIB, request_ns=2 * MS, think_ns=200 * MS)
     host = slowed(guest, GIGABIT)
