@@ -206,7 +206,7 @@ class PrimaryMachine:
         guest has long written too fast for this secondary.
         """
         since = self._next.futile_since
-        is_too_slow = since is not None and self._now - since >= TOO_SLOW_NS and self.shortfall is not None
+        is_too_slow = since is not None and self._now - since >= TOO_SLOW_NS and self.sync_may_wait
         return is_too_slow or self._delay_limit.backs_off(self._now)
 
     @property

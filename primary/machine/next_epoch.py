@@ -95,7 +95,7 @@ class NextEpoch:
         self._log_full = False  # the write log has been half full since the last part
         self._flushed: int | None = None  # bytes of disk writes since a flush first delayed this epoch's suspend
         self._postponements_left = 0  # of the checkpoint that ends the sync
-        self.futile_since: int | None = None  # when this epoch's sync first waited because it could not converge
+        self.futile_since: int | None = None  # the sync's first pause since the guest was last admitted
         self._most_writes = 0  # bytes of disk writes in the largest part since the sync has last started
 
     @property
@@ -300,6 +300,8 @@ class NextEpoch:
         if self._flushed is not None:
             self._flushed += event.writes
         self.flow.captured(now)
+        if self.flow.admission.admits(now - PROBE_INTERVAL_NS):  # a sample can expire during a pause
+            self.futile_since = None
         if event.sync_waits or self.phase in (CapturePhase.DISKS, CapturePhase.DRAIN):
             self._disks_staged(event, now)
             return

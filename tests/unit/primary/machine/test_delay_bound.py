@@ -137,6 +137,30 @@ def test_guest_that_stays_too_busy_reports_a_backoff_so_that_its_agent_tries_ano
     assert not guest.machine.backs_off
 
 
+def test_backoff_is_reported_without_gaps_although_the_samples_vary() -> None:
+    """A sample that is smaller than the last one does not extend its validity."""
+    guest = client_of(Load(8 * MIB, 4e9), 12 * MIB)
+    host = Host([guest], 8 * MEGABIT)
+    host.run(50)
+    for second in range(60):
+        guest.load = Load(8 * MIB - second * MIB // 16, 4e9)
+        host.run(1)
+        assert guest.machine.backs_off
+
+
+def test_short_bursts_that_are_far_apart_in_one_sync_report_no_backoff() -> None:
+    """The agent would replace the standby, and so discard the sync."""
+    guest = client_of(Load(128 * MIB, 4e5), 256 * MIB)
+    host = Host([guest], 8 * MEGABIT)
+    host.run(300)
+    for _ in range(2):
+        guest.machine.flow.admission.sampled(8 * MIB, host.now)
+        for _ in range(60):
+            host.run(1)
+            assert not guest.machine.backs_off
+    assert guest.states == [PrimaryState.SYNCING]
+
+
 def backing_off() -> tuple[Host, Guest]:
     """Return a guest whose samples are small, but whose throttle has stalled it for too long on 8 Mb/s."""
     guest = client_of(Load(64 * MIB, 2e6), 96 * MIB)
