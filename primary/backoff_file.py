@@ -33,8 +33,12 @@ class BackoffFile:
         self._clock = clock
 
     def load(self, secondary: HostIdentity) -> Backoff | None:
-        """Return the stored backoff. None: there is none, or the guest or the `secondary` has restarted since."""
+        """Return the stored backoff. None: there is none, or the guest or the `secondary` has restarted since.
+
+        The file is removed, because it would be outdated if this engine were killed.
+        """
         stored = codec.load_if_valid(_Stored, self._path)
+        self.store(secondary, None)
         if stored is None or (stored.domain, stored.secondary) != (self._domain, secondary):
             return None
         return replace(stored.backoff, until_ns=stored.backoff.until_ns - self._clock.to_monotonic(0))

@@ -62,7 +62,7 @@ class OutputDelayLimit:
         self._backoff, self._protected_ns = backoff, None
 
     def end_wait(self) -> None:
-        """Let the next full sync start at once, because a reload may have removed the cause of the backoff."""
+        """Let the next full sync start at once: the guest is protected, or a reload may have removed the cause."""
         self._backoff = self._backoff and replace(self._backoff, until_ns=0)
 
     def postpone(self, now: int) -> None:
@@ -72,6 +72,7 @@ class OutputDelayLimit:
     def acked(self, now: int) -> None:
         if self._protected_ns is None:
             self._protected_ns = now
+            self.end_wait()
 
     def backs_off(self, now: int) -> bool:
         """Return whether the next full sync is being delayed, because late acks have repeatedly exceeded the limit."""

@@ -53,7 +53,15 @@ def test_backoff_outlasts_a_term_with_another_standby(tmp_path: Path) -> None:
 def test_backoff_ends_with_a_restart_of_the_guest_or_of_the_secondary(tmp_path: Path) -> None:
     accepted(tmp_path)[0].leave_backoff(BACKOFF)
     assert accepted(tmp_path, domain="2")[1] is None
+    accepted(tmp_path)[0].leave_backoff(BACKOFF)
     assert accepted(tmp_path, secondary=replace(SECONDARY, start_time=2))[1] is None
+
+
+def test_engine_that_is_killed_leaves_no_outdated_backoff(tmp_path: Path) -> None:
+    """It may have protected the guest for weeks."""
+    accepted(tmp_path)[0].leave_backoff(BACKOFF)
+    assert accepted(tmp_path)[1] == BACKOFF
+    assert accepted(tmp_path)[1] is None
 
 
 def test_unusable_run_directory_only_loses_the_backoff(tmp_path: Path) -> None:
