@@ -676,7 +676,7 @@ class PrimaryService:
             case e.Exit(status, unanswered):
                 if unanswered is not None:
                     self._domain.supervisor.hand_over(translation.final_message(unanswered))
-                self._peer.leave_backoff(self._machine.backoff if status.detached or status.decision else None)
+                self._peer.leave_backoff(self._machine.backoff if status.keeps_backoff else None)
                 self._exit_status = replace(status, guest=self._domain.ended())
             case _:
                 assert_never(step)

@@ -50,6 +50,11 @@ class ExitStatus:
     split_brain: Problem | None = None  # as described by the secondary
     failed_yield: FailedYield | None = None  # for the engine of a later term, which continues the backoff
 
+    @property
+    def keeps_backoff(self) -> bool:
+        """Whether the backoff after --max-output-delay applies to the next engine. An operator's stop ends it."""
+        return self.detached or self.resize or self.decision is not None or self.exit_code > 1
+
     def next_action(self, *, stop_requested: bool) -> NextAction:
         if isinstance(self.decision, FailedOver | SwitchedOver) or self.detached:
             return NextAction.LEAVE

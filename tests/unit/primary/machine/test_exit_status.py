@@ -10,7 +10,7 @@ from checkpointd.ha.owner.arbiter import FailedOver, LaterTerm
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
-from checkpointd.primary.machine.problems import HOST_LOST, LATER_TERM, STOPPED
+from checkpointd.primary.machine.problems import HOST_LOST, LATER_TERM, STALLED, STOPPED
 from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.rigs.primary_machine import protected
 
@@ -40,6 +40,22 @@ def test_next_engine_starts_unprotected_only_in_later_term_without_replica() -> 
     assert ExitStatus(0, LATER_TERM, decision=LaterTerm(3)).unprotected is LATER_TERM
     assert ExitStatus(0, LATER_TERM, decision=LaterTerm(3), replicated=True).unprotected is None
     assert ExitStatus(0, STOPPED).unprotected is None
+
+
+@pytest.mark.parametrize(
+    ("event", "is_kept"),
+    [
+        (e.DetachRequested(), True),
+        (e.StopRequested(resize=True), True),
+        (e.Unprotectable(Problem("devices-changed", "A device was attached.")), True),
+        (e.Unprotectable(STALLED), True),
+        (e.StopRequested(), False),
+    ],
+)
+def test_backoff_outlasts_an_engine_unless_that_was_stopped(event: e.PrimaryEvent, is_kept: bool) -> None:
+    machine = protected()
+    steps = machine.handle(event, 0) + machine.handle(e.InvalidatedReceived(), 1)
+    assert [step.status.keeps_backoff for step in steps if isinstance(step, e.Exit)] == [is_kept]
 
 
 def test_stop_for_resize_reaches_exit_status() -> None:
