@@ -328,7 +328,9 @@ class FlowControl:
         self.hot.reset()
         dirtied = (part.left + part.pages) * PAGE_SIZE - self._memory
         self._is_admitted = part.first_pass or self.admission.admits(now)
-        self._outruns = dirtied * self.window.ns_per_byte > MAX_FREE_SHARE * (now - self._counted_ns)
+        part_bytes = self.window.sync_part_bytes  # the round trip of each part counts
+        sendable = part_bytes * (now - self._counted_ns) / max(self.window.transfer_ns(part_bytes), 1)
+        self._outruns = dirtied > MAX_FREE_SHARE * sendable
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
         self.sample_at = NEVER if self.is_suspended else self.precopy_ns + BURST_NS
         if self._memory <= self.window.nbytes:

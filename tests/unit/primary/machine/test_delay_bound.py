@@ -179,6 +179,17 @@ def test_sync_spares_the_link_while_its_throttle_backs_off() -> None:
     assert guest.sent - sent < 0.3 * 120 * host.link
 
 
+@pytest.mark.parametrize("round_trip_ms", [150, 600])
+def test_sync_spares_a_long_link_while_its_throttle_backs_off(round_trip_ms: int) -> None:
+    guest = client_of(Load(16 * MIB, 16 * MEGABIT), 16 * MIB)
+    guest.machine.flow.admission.failed(GIB, 600 * SECOND)
+    host = Host([guest], 8 * MEGABIT, round_trip_ms * MS)
+    host.run(80)
+    sent = guest.sent
+    host.run(120)
+    assert guest.sent - sent < 0.3 * 120 * host.link
+
+
 def test_sync_completes_soon_after_the_load_ends_although_its_throttle_backs_off() -> None:
     host, guest = backing_off()
     guest.load, guest.thaw_bytes = Load(), 0
