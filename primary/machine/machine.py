@@ -78,8 +78,8 @@ LAST_RETRY_NS = 30_000_000_000
 # ns; time limit for sending the last disk writes of a guest that has ended. They amount to tens of MiB, such as file
 # system journals, which takes seconds on a slow link. A rebooting guest waits meanwhile.
 LAST_WRITES_NS = 30_000_000_000
-# ns for which a sync cannot converge before another standby is worth a try. That is two samples of admission control.
-TOO_SLOW_NS = 30_000_000_000
+# ns for which a sync cannot converge before another standby is worth a try. It outlasts a throttle's first backoff.
+TOO_SLOW_NS = 75_000_000_000
 
 
 _CaptureResult = e.Staged | e.StageFailed | e.ArenaOverflow | e.GuestSuspended | e.SuspendDelayed

@@ -128,7 +128,7 @@ def test_guest_that_stays_too_busy_reports_a_backoff_so_that_its_agent_tries_ano
     host = Host([guest], 8 * MEGABIT)
     host.run(25)
     assert (bool(guest.machine.shortfall), guest.machine.backs_off) == (True, False)
-    host.run(25)
+    host.run(70)
     for _ in range(30):
         host.run(1)
         assert guest.machine.backs_off
@@ -141,7 +141,7 @@ def test_backoff_is_reported_without_gaps_although_the_samples_vary() -> None:
     """A sample that is smaller than the last one does not extend its validity."""
     guest = client_of(Load(8 * MIB, 4e9), 12 * MIB)
     host = Host([guest], 8 * MEGABIT)
-    host.run(50)
+    host.run(95)
     for second in range(60):
         guest.load = Load(8 * MIB - second * MIB // 16, 4e9)
         host.run(1)
@@ -159,6 +159,17 @@ def test_short_bursts_that_are_far_apart_in_one_sync_report_no_backoff() -> None
             host.run(1)
             assert not guest.machine.backs_off
     assert guest.states == [PrimaryState.SYNCING]
+
+
+def test_single_failed_throttle_reports_no_backoff() -> None:
+    """The agent would copy the disks to another standby, although the next throttle may succeed."""
+    guest = client_of(Load(16 * MIB, 16 * MEGABIT), 16 * MIB)
+    host = Host([guest], 8 * MEGABIT)
+    host.run(18)
+    guest.machine.flow.admission.failed(GIB, host.now)
+    for _ in range(90):
+        host.run(1)
+        assert not guest.machine.backs_off
 
 
 def backing_off() -> tuple[Host, Guest]:

@@ -13,7 +13,7 @@ from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
-from checkpointd.primary.machine.output_delay import BACKOFF_NS, BACKOFF_RESET_NS, RECONNECT_GRACE_NS, Backoff
+from checkpointd.primary.machine.output_delay import BACKOFF_NS, BACKOFF_RESET_NS, RECONNECT_GRACE_NS
 from checkpointd.primary.machine.scheduler import Fixed
 from tests.support.rigs.primary_machine import (
     BASE,
@@ -205,7 +205,7 @@ def test_restart_of_the_secondary_or_a_reload_ends_the_backoff(remedy: str) -> N
 def test_inherited_backoff_delays_no_sync_once_the_guest_was_protected() -> None:
     """An engine that finds output buffered does not wait."""
     machine = MachineWithGuest(BASE, PairOwnerArbiter(), 1, 0, buffering=True)
-    backoff = Backoff(6, 16 * BACKOFF_NS, problems.OUTPUT_DELAY_EXCEEDED)
+    backoff = e.Backoff(6, 16 * BACKOFF_NS, problems.OUTPUT_DELAY_EXCEEDED)
     machine.handle(e.HelloAcked(same_process=False, has_image=False, has_replica=True, backoff=backoff), 0)
     ack(machine, full_sync(machine, 200 * MS), 200 * MS)
     now = 2 * BACKOFF_RESET_NS
