@@ -728,7 +728,7 @@ def test_planted_boot_during_a_relinquish_is_found(monkeypatch: pytest.MonkeyPat
         apply_all(world, "storage b works; xl-create b; cut b - all; wait 60")
 
 
-def test_sound_disks_are_not_given_up_for_those_of_a_former_owner_that_has_crashed() -> None:
+def test_sound_disks_are_not_discarded_for_those_of_a_former_owner_that_has_crashed() -> None:
     world = Cluster()
     owner = world.host("a")
     old = owner.disk, owner.stored_position

@@ -25,7 +25,7 @@ CLIENT_WAIT = 0.5  # s for which a request must have waited before its owner may
 class BootCause(StrEnum):
     ALONE = "the owner had no standby"
     NO_REPLICA = "the replica was incomplete or invalidated"
-    CLIENT_WAITED = "the replica was given up for a waiting client"
+    CLIENT_WAITED = "the replica was invalidated for a waiting client"
     BOTH_OFF = "both hosts lost power"
     SECONDARY_KILLED = "the standby's secondary was killed"
     UNREACHABLE = "the standby was unreachable"

@@ -192,7 +192,7 @@ class LivenessOracle:
         self._standbys: list[Host] = []  # the hosts that could take over at the last sample
         self._since_ns = dict.fromkeys(world.hosts, -DISTURBANCE_NS)  # the last sample at which each host could not
         self._current: list[Host] = []  # those of them that had every confirmed write
-        self._wasted: list[Host] = []  # those that were then given up by an owner whose storage has not worked since
+        self._wasted: list[Host] = []  # those that were then dropped by an owner whose storage has not worked since
         self._in_session_ns: dict[
             Host, int
         ] = {}  # the last sample at which a pair's standby had a replica and a session
@@ -219,7 +219,7 @@ class LivenessOracle:
         if serves:
             return "serves"
         wasted = [host for host in self._wasted if host in working and _has_arbiter(host)]
-        require(not wasted, f"liveness: the guest is on failed storage, and its owner has given up {wasted}")
+        require(not wasted, f"liveness: the guest is on failed storage, and its owner has dropped {wasted}")
         is_current = world.oracles.is_current
         working = [host for host in working if not self._is_kept_empty(host)]
         excuses = {host: self._excuse(host) for host in working if is_current(host.disk) or is_current(copies[host])}
