@@ -225,7 +225,7 @@ def only_standby_returns(site: Site) -> None:
 def first_boot_fails(site: Site) -> None:
     """Both hosts lose power. The standby fails to boot the guest, and loses its volume. The former owner boots it."""
     a, b = site.a, site.b
-    b.run("mv /srv/xen/web/vmlinuz /srv/xen/web/vmlinuz.old; sync")
+    b.run("head -c 1M /dev/zero >/srv/xen/web/vmlinuz; sync")
     site.cut_power(b, a)
     with b.logs("(?i)boot.* has failed"):
         b.power_on()
