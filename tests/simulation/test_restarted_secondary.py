@@ -153,3 +153,13 @@ def test_secondary_that_is_stopped_after_its_claim_boots_the_guest_first() -> No
     world = run(f"{KEPT}; wait 20; {slow_boot}; wait 10")
     assert (world.serving(1), boots(world)) == ([world.host("b")], ["b:"])
     assert "b: secondary exits" in world.history
+
+
+def test_standby_that_cannot_reach_the_owner_boots_the_guest_only_once_the_link_returns() -> None:
+    """Until then it has no evidence that the owner has not continued without it."""
+    world = run("wait 1")
+    oracle = LivenessOracle(world)
+    apply_all(world, "storage a fails; wait 1.6; kill b secondary; cut a - b")
+    assert oracle.check() == Excuse.ONE_OF_A_PAIR.name
+    apply_all(world, "reconnect a - b; wait 40")
+    assert (world.serving(1), boots(world)) == ([world.host("b")], ["b:"])

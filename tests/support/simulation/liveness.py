@@ -218,7 +218,9 @@ class LivenessOracle:
             require(not lost, f"liveness: the guest has booted, although {lost} had its memory")
         if serves:
             return "serves"
-        wasted = [host for host in self._wasted if host in working and _has_arbiter(host)]
+        wasted = [
+            host for host in self._wasted if host in working and _has_arbiter(host) and not self._is_awaited(host)
+        ]
         require(not wasted, f"liveness: the guest is on failed storage, and its owner has dropped {wasted}")
         is_current = world.oracles.is_current
         working = [host for host in working if not self._is_kept_empty(host)]
@@ -427,6 +429,14 @@ class LivenessOracle:
         if not isinstance(host, PairHost):
             return False
         return min(host.secondary_lost_ns, host.other.engine_lost_ns) >= self._in_session_ns.get(host, 0)
+
+    def _is_awaited(self, host: Host) -> bool:
+        """Return whether a pair's owner has released no output since this standby's secondary was lost, and cannot
+        reach the next one. It has then not dropped the standby, and only the ordinary exceptions apply.
+        """
+        if not isinstance(host, PairHost) or host in self._left_behind:
+            return False
+        return self._is_cut(host, host.other) and host.secondary_lost_ns >= self._in_session_ns.get(host, 0)
 
     def _is_only_sound_copy(self, standby: Host) -> bool:
         """Return whether the owner's storage has failed, so that it could serve no client without this standby."""
