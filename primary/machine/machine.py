@@ -647,13 +647,15 @@ class PrimaryMachine:
         """Handle the refusal of a restarted secondary, which has lost the guest's memory and keeps its disks.
 
         If those have all released output, and this host's storage is suspect, keep the output blocked, and retry until
-        that storage works or counts as lost. Then hand the guest over, unless `reason` shows that the secondary could
-        not claim it. Otherwise continue without the secondary.
+        that storage works or counts as lost. Then hand the guest over. If `reason` shows that the secondary could not
+        claim it, wait only while the storage still fails. Otherwise continue without the secondary.
         """
         if self.state is PrimaryState.STOPPING:
             return
         epoch = self.acked_epoch or self._earlier_epoch
-        if not (epoch and self.output.buffering and self.awaits_storage):
+        is_lost, can_claim = self._yield.is_storage_lost(self._now), reason is problems.DISKS_KEPT
+        must_wait = self.awaits_storage and (can_claim or not is_lost or self._yield.present_storage_fault)
+        if not (epoch and self.output.buffering and must_wait):
             self._peer_has_no_replica()
             self._new_session(problems.PEER_RESTARTED)
             return
@@ -661,7 +663,7 @@ class PrimaryMachine:
             self._emit(e.Alarm(reason))
         self._enter(PrimaryState.CONNECTING, reason)
         self._retry_ns = self._now + FIRST_RETRY_NS
-        if reason is problems.DISKS_KEPT and self._yield.is_storage_lost(self._now):
+        if can_claim and is_lost:
             self._emit(e.StoreHandover(epoch, self._yield.fault))
 
     def _stop_waiting_for_storage(self) -> None:

@@ -163,3 +163,10 @@ def test_standby_that_cannot_reach_the_owner_boots_the_guest_only_once_the_link_
     assert oracle.check() == Excuse.ONE_OF_A_PAIR.name
     apply_all(world, "reconnect a - b; wait 40")
     assert (world.serving(1), boots(world)) == ([world.host("b")], ["b:"])
+
+
+def test_damaged_guest_continues_on_repaired_storage_if_the_restarted_standby_cannot_claim_it() -> None:
+    world = run("state-dir b dead; wait 3; storage a fails; wait 1; storage a works; kill b secondary; wait 20")
+    assert (world.serving(1), old_domain(world).damaged) == ([], True)
+    world.apply("wait 20")
+    assert (world.serving(1), boots(world)) == ([world.host("a")], [])
