@@ -216,6 +216,7 @@ class MachineState:
             handed_over=self.handover,
             defect=self.defect,
             overridden=self.overridden,
+            lossless=self.session.lossless,
             unreachable_ns=peer.unreachable_ns,
             last_contact_ns=peer.last_contact_ns,
             engine_reported_lost=peer.engine_reported_lost,

@@ -1128,3 +1128,9 @@ def test_host_whose_primary_is_not_restarted_is_not_fenced(attempts: int) -> Non
     world.apply("wait 60")
     assert world.host("a").powered
     assert world.host("b").domain is None
+
+
+def test_pair_fails_over_after_a_long_sync_of_a_restarted_engine_whose_output_was_blocked() -> None:
+    sync = "kill a engine; wait 1.1; storage a hangs; storage b hangs; wait 20; storage b works; wait 2"
+    commands = f"on-peer-loss fence; {sync}; power-off a"
+    assert outcome(Pair(), commands) == ("serves", ["b: guest resumes from the replica"])

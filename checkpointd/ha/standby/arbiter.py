@@ -56,6 +56,7 @@ class Standby:
     handed_over: bool  # the primary has paused the guest at `epoch`
     defect: Problem | None  # why only an operator may promote the replica
     overridden: bool  # an operator has run `failover --force` since the primary's last message and the last defect
+    lossless: bool  # as in the last session's HELLO
     # As in the secondary's PeerState.
     unreachable_ns: int
     last_contact_ns: int
@@ -213,7 +214,7 @@ class Claim:
     reason: Problem
     proof: str = ""  # that the old guest has stopped; "": the claim may still lose
     _: KW_ONLY
-    complete: bool = True  # the old guest has not run far beyond the replica
+    complete: bool = True  # the replica is not stale
     forced: bool = False  # the proof is an override, and expires with it
 
 

@@ -1,5 +1,5 @@
 """The stale-replica rule: no automatic failover if the guest on the primary's host (the old guest) has run for longer
-than --engine-restart-timeout beyond the replica. Pure.
+than --engine-restart-timeout beyond the replica, and its output is not known to have been blocked meanwhile. Pure.
 """
 
 from __future__ import annotations
@@ -31,17 +31,21 @@ class OldGuest:
         self._lost_ns = 0  # when an engine was last lost
         self._ran_until_ns = 0  # the guest is known to have run until then
         self._outdated_ns: int | None = None  # when the replica's engine was lost or replaced; None: it was not
+        self._blocked_until_ns: int | None = None  # no output was released from the replica's epoch until then
 
-    def ahead_ns(self, standby: Standby) -> int:
-        """Return for how long the primary's guest is known or assumed to have run after the replica's epoch.
-
-        Returns 0 if that time is within --engine-restart-timeout, which still allows an automatic failover.
+    def ahead_ns(self, standby: Standby, since_ns: int = 0) -> int:
+        """Return for how long the primary's guest is known or assumed to have run after the replica's epoch, and after
+        the time `since_ns`. Returns 0 if that is within --engine-restart-timeout.
         """
-        known_ns = 0 if self._outdated_ns is None else self._ran_until_ns - self._outdated_ns
+        known_ns = 0 if self._outdated_ns is None else self._ran_until_ns - max(self._outdated_ns, since_ns)
         # A constant, so that all retries raise the same alarm.
         assumed_ns = MAX_UNREACHABLE_NS if standby.unreachable_ns > MAX_UNREACHABLE_NS else 0
         ahead_ns = max(known_ns, assumed_ns)
         return ahead_ns if ahead_ns > self._restart_ns else 0
+
+    def stale_ns(self, standby: Standby) -> int:
+        """Return the part of ahead_ns() in which the guest may have replied to clients. 0: a failover is allowed."""
+        return self.ahead_ns(standby, self._blocked_until_ns or 0)
 
     def restart_timed_out(self, now_ns: int) -> bool:
         """Return whether the primary's guest has not been known to run for --engine-restart-timeout, so that the wait
@@ -54,6 +58,7 @@ class OldGuest:
             self.status = OldGuestStatus.UNKNOWN
         if not standby.unreachable_ns and not _is_engine_lost(standby):
             self._ran_until_ns = now_ns
+            self._on_contact(now_ns, standby)
 
     def on_engine_reported_lost(self, now_ns: int, standby: Standby, *, running: bool) -> None:
         """Record the supervisor's report that the engine is lost. `running`: the guest runs with its output blocked."""
@@ -61,6 +66,7 @@ class OldGuest:
             self.on_engine_detached(now_ns)
         if running:
             self._ran_until_ns = now_ns
+        self._on_contact(now_ns, standby)
         self.status = OldGuestStatus.RUNNING if running else OldGuestStatus.STALLED
 
     def on_engine_detached(self, now_ns: int) -> None:
@@ -100,6 +106,7 @@ class OldGuest:
         # In the states after `engine-lost`, the loss shows only in that no message has arrived since.
         lost = _is_engine_lost(standby) or self._lost_ns > standby.last_contact_ns
         self._outdated_ns = self._lost_ns if lost else None
+        self._blocked_until_ns = standby.last_contact_ns if standby.lossless else None
 
     def assume_running(self, neighbours_ns: int, standby: Standby) -> None:
         """Assume that the primary's guest has kept running, because another guest's engine on its host was reachable at
@@ -109,6 +116,16 @@ class OldGuest:
         self._ran_until_ns = max(self._ran_until_ns, neighbours_ns)
         if self._outdated_ns is not None:  # the guest may have run since the last contact, not only since a probe
             self._outdated_ns = min(self._outdated_ns, standby.last_contact_ns)
+
+    def _on_contact(self, now_ns: int, standby: Standby) -> None:
+        """Record that an engine or its supervisor is in contact, which releases no output without this secondary.
+
+        After a long gap, that proves nothing: the guest may have been protected by another secondary meanwhile.
+        """
+        if not standby.lossless:
+            self._blocked_until_ns = None
+        elif self._blocked_until_ns is not None and now_ns - self._blocked_until_ns <= self._restart_ns:
+            self._blocked_until_ns = now_ns
 
     def _outdate(self, since_ns: int) -> None:
         if self._outdated_ns is None:

@@ -69,8 +69,8 @@ class PairStandbyArbiter:
     4. *One running guest.* A claim needs a successful fence, a handover, a reboot of the primary's host, or an
        operator's override.
     9. *Only a timeout* starts a failover. While the supervisor is reachable, a lost engine is awaited: indefinitely if
-       the guest keeps running. Once the guest has run beyond --engine-restart-timeout, the replica is stale and needs
-       an override, until the next engine's first epoch is committed.
+       the guest keeps running. Once it may have replied to clients for longer than --engine-restart-timeout, the
+       replica is stale and needs an override, until the next engine's first epoch is committed.
     """
 
     needs_fence = True
@@ -271,12 +271,12 @@ class PairStandbyArbiter:
 
         A stale or defective replica causes no fence, and waits for that override.
         """
-        ahead_ns = self.old_guest.ahead_ns(standby)
+        stale_ns = self.old_guest.stale_ns(standby)
         if standby.overridden:
             proof = "an operator confirmed that the guest no longer runs on the primary's host"
-            return self._claim(problems.fenced(proof), proof, complete=not ahead_ns, forced=True)
-        if standby.defect or ahead_ns:
-            return self._block(standby.defect or problems.replica_stale(standby.epoch, ahead_ns))
+            return self._claim(problems.fenced(proof), proof, complete=not stale_ns, forced=True)
+        if standby.defect or stale_ns:
+            return self._block(standby.defect or problems.replica_stale(standby.epoch, stale_ns))
         if self._peer_rebooted and self.step is FenceStep.BLOCKED:  # a fence that works is the stronger proof
             proof = "the primary's host has rebooted, and has not started the guest"
             return self._claim(problems.fenced(proof), proof, complete=True)
@@ -292,7 +292,7 @@ class PairStandbyArbiter:
             return [a.ClearFailoverRecord(), *alarms, a.Resume()]
         if result.fenced:
             return self._claim(
-                problems.fenced(result.detail), result.detail, complete=not self.old_guest.ahead_ns(standby)
+                problems.fenced(result.detail), result.detail, complete=not self.old_guest.stale_ns(standby)
             )
         commands: list[Command] = []
         if event.cancelled:
@@ -327,8 +327,7 @@ class PairStandbyArbiter:
     def awaits_primary(self, standby: Standby) -> bool:
         """Return whether the secondary must delay its exit, because the replica may still be needed for a failover.
 
-        For a replica that is too stale for an automatic failover, that is only until the probe of the primary has
-        ended.
+        If the guest has run for long beyond the replica, that is only until the probe of the primary has ended.
         """
         undecided = standby.state is SecondaryState.PEER_LOST and self.step is not FenceStep.BLOCKED
         return undecided or not self.old_guest.ahead_ns(standby)

@@ -222,6 +222,19 @@ def pair_daemons_killed(site: Site) -> None:
 
 
 @step(after=pair_protect)
+def pair_primary_stays_down(site: Site) -> None:
+    """The primary is killed, and is not restarted. The guest still fails over when its host is cut off 25 s later."""
+    directory = f"/run/systemd/system/{PRIMARY}.service.d"
+    site.a.run(f"mkdir {directory}; printf '[Service]\\nRestartSec=1h\\n' >{directory}/late.conf")
+    site.a.run(f"systemctl daemon-reload; systemctl kill --signal KILL --kill-whom main {PRIMARY}")
+    site.b.run("sleep 25")
+    assert site.a.is_on
+    site.a.machine.monitor("set_link link-b off")
+    site.served_by(site.b)
+    assert not site.a.is_on
+
+
+@step(after=pair_protect)
 def pair_failed_state(site: Site) -> None:
     """The primary is killed, and no new one can write to the state directory. The guest fails over."""
     site.a.run("mount --bind --read-only /var/lib/checkpointd /var/lib/checkpointd")

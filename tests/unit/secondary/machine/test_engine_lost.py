@@ -12,6 +12,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from tests.support.rigs.secondary_machine import (
+    CLAIM,
     FENCED,
     NOT_FENCED,
     OVERRIDE,
@@ -131,6 +132,41 @@ def test_stale_replica_requires_override() -> None:
     assert state(secondary) is SecondaryState.ENGINE_LOST
     feed(secondary, ev.EndReceived(1, EndReason.DESTROYED))
     assert state(secondary) is SecondaryState.INVALIDATED, "no fence has destroyed it"
+
+
+def lossless_standby() -> SecondaryMachine:
+    secondary = machine()
+    feed(secondary, hello(lossless=True), final(1), committed(1))
+    return secondary
+
+
+def lose_host(secondary: SecondaryMachine, now: int) -> list[ev.Instruction]:
+    feed(secondary, timeout(now))
+    return feed(secondary, ev.ProbeDone(pair(secondary).attempt, UNSEEN, now))
+
+
+@pytest.mark.parametrize("contact", ["supervisor", "new engine"])
+def test_replica_does_not_become_stale_while_the_output_is_blocked(contact: str) -> None:
+    secondary = lossless_standby()
+    feed(secondary, report(0, running=True))
+    if contact == "new engine":
+        feed(secondary, hello(session=2, first_epoch=10_001, lossless=True))
+    for now in range(SECOND, 5 * RESTART, SECOND):
+        feed(secondary, *[report(now, running=True)] * (contact == "supervisor"), tick(now))
+    assert lose_host(secondary, 5 * RESTART) == [ev.FencePeer(2)]
+    assert CLAIM in feed(secondary, ev.FenceDone(2, FENCED, 5 * RESTART))
+
+
+@pytest.mark.parametrize(
+    ("first", "gap", "second"), [(True, 2 * RESTART, True), (False, SECOND, True), (True, SECOND, False)]
+)
+def test_replica_becomes_stale_after_a_gap_or_with_an_unsafe_engine(first: bool, gap: int, second: bool) -> None:
+    secondary = machine()
+    feed(secondary, hello(lossless=first), final(1), committed(1), report(0, running=True))
+    feed(secondary, hello(session=2, first_epoch=10_001, lossless=second))
+    feed(secondary, *map(tick, range(gap, 5 * RESTART, SECOND)))
+    lose_host(secondary, 5 * RESTART)
+    assert lost_because(secondary) == "replica-stale"
 
 
 def stale_with_new_engine() -> SecondaryMachine:
