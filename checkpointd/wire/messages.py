@@ -264,7 +264,7 @@ class End:
 class GuestCondition(StrEnum):
     """The state in which a lost engine has left its guest. If the guest has ended, the supervisor sends End instead."""
 
-    RUNNING = "running"  # the guest runs with its output blocked, or another program has stopped it
+    RUNNING = "running"  # the guest runs, or another program has stopped it
     STRANDED = "stranded"  # the guest is suspended, or soon will be, because of the lost engine
 
 
@@ -276,6 +276,7 @@ class EngineLost:
     uuid: Uuid  # identifies the guest to a restarted secondary, which has no session
     guest: GuestCondition
     detail: _Text  # how the engine was lost, and what the supervisor did
+    output_open: bool = False  # an interface of the guest may be passing its output
 
 
 @dataclass(frozen=True, slots=True)

@@ -242,9 +242,10 @@ class DisksFlushed:
 class EngineLostReceived(SessionEvent):
     """The supervisor on the primary's host reports that the session's engine is lost."""
 
-    running: bool  # the guest runs with its output blocked, or was stopped externally; otherwise it is stalled
+    running: bool  # the guest runs, or was stopped externally; otherwise it is stalled
     detail: str
     now_ns: int
+    output_open: bool = False  # as in the ENGINE_LOST
 
 
 @dataclass(frozen=True, slots=True)

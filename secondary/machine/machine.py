@@ -727,7 +727,7 @@ class SecondaryMachine(MachineState):
         reason = failover_problems.engine_lost(event.detail)
         if self.state is SecondaryState.SYNCING:
             self.reason = failover_problems.engine_lost(event.detail, has_replica=False)
-        self._report(a.EngineLost(reason, event.running, event.now_ns))
+        self._report(a.EngineLost(reason, event.running, event.now_ns, event.output_open))
         if not self.peer.engine_reported_lost:
             self.peer.engine_reported_lost = True
             self._emit(ev.Alarm(reason))

@@ -16,7 +16,8 @@ def contact_event(message: messages.Message, session: int, now_ns: int) -> ev.Me
     if not isinstance(message, messages.EngineLost):
         return ev.MessageReceived(session)
     running = message.guest is messages.GuestCondition.RUNNING
-    return ev.EngineLostReceived(session, running, f"the guest is {message.guest}; {message.detail}", now_ns)
+    detail = f"the guest is {message.guest}; {message.detail}"
+    return ev.EngineLostReceived(session, running, detail, now_ns, message.output_open)
 
 
 def handover_event(message: messages.Handover, header: Header, *, in_session: bool) -> ev.HandoverReceived:

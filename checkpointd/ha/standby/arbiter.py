@@ -146,8 +146,9 @@ class EngineLost:
     """
 
     reason: Problem
-    running: bool  # the guest runs with its output blocked; otherwise it is stalled
+    running: bool  # the guest runs; otherwise it is stalled
     now_ns: int
+    output_open: bool = False  # the guest may be replying to clients
 
 
 @dataclass(frozen=True, slots=True)

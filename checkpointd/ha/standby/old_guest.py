@@ -60,8 +60,10 @@ class OldGuest:
             self._ran_until_ns = now_ns
             self._on_contact(now_ns, standby)
 
-    def on_engine_reported_lost(self, now_ns: int, standby: Standby, *, running: bool) -> None:
-        """Record the supervisor's report that the engine is lost. `running`: the guest runs with its output blocked."""
+    def on_engine_reported_lost(self, now_ns: int, standby: Standby, *, running: bool, is_open: bool) -> None:
+        """Record the supervisor's report that the engine is lost. `is_open`: the guest's output may be passing."""
+        if is_open:
+            self._blocked_until_ns = None
         if not _is_engine_lost(standby):
             self.on_engine_detached(now_ns)
         if running:

@@ -219,7 +219,7 @@ class PairStandbyArbiter:
         return commands
 
     def _on_engine_lost(self, event: a.EngineLost, standby: Standby) -> list[Command]:
-        self.old_guest.on_engine_reported_lost(event.now_ns, standby, running=event.running)
+        self.old_guest.on_engine_reported_lost(event.now_ns, standby, running=event.running, is_open=event.output_open)
         if standby.state is SecondaryState.ENGINE_LOST:
             self.step = FenceStep.NONE  # any probe was started because the supervisor was unreachable
             return [a.AwaitEngine(event.reason)]

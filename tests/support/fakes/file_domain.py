@@ -50,7 +50,7 @@ PROGRAM = module_command("tests.support.fakes.file_domain")
 class FileDomain:
     """Implements DomainOps. Each flag is a file: suspended, requested (a suspend), paused, log, ioreq-N, ended
     (contains the reason), gone, saver (another tool saves the domain), foreign-request (another tool has requested a
-    suspend). A file fail-FLAG makes changes of FLAG fail.
+    suspend), vifs (contains their names). A file fail-FLAG makes changes of FLAG fail.
     """
 
     directory: Path
@@ -103,6 +103,9 @@ class FileDomain:
 
     def has_lost_device_model(self, domid: int) -> bool:
         return False
+
+    def interfaces(self, domid: int) -> list[str]:
+        return (self.directory / "vifs").read_text(encoding="ascii").split() if self.has("vifs") else []
 
     def foreign_saver(self, domid: int) -> str | None:
         return "xl save" if self.has("saver") else None

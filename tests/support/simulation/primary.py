@@ -530,7 +530,7 @@ class Supervisor(Process):
             failed_ns = self._domain.state_error_ns
             stranded = self._domain.buffering and failed_ns is not None and self.loop.now - failed_ns < STATE_ERROR_NS
             guest = m.GuestCondition.STRANDED if stranded or keeps_replica else m.GuestCondition.RUNNING
-            self._message = replace(self._message, guest=guest)
+            self._message = replace(self._message, guest=guest, output_open=not self._domain.buffering)
         self._connection.maintain()
         self._connection.send(self._hello, self._message)
 

@@ -386,7 +386,7 @@ def test_decode_invalid_reason_names_field(field: str, payload: bytes) -> None:
     ],
 )
 def test_decode_invalid_engine_lost_names_field(field: str, change: dict[str, object]) -> None:
-    good = {"uuid": INFO.uuid, "guest": "running", "detail": ""}
+    good = {"uuid": INFO.uuid, "guest": "running", "detail": "", "output_open": False}
     assert fault(Kind.ENGINE_LOST, json.dumps({**good, **change}).encode()) == f"ENGINE_LOST.{field}"
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from checkpointd.hypervisor.xen.core import migration_detect
-from checkpointd.hypervisor.xen.devices import device_model
+from checkpointd.hypervisor.xen.devices import attached, device_model
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, ProcessWatch, identify, kill
@@ -93,6 +93,10 @@ class DomainOps(Protocol):
 
     def has_lost_device_model(self, domid: int) -> bool:
         """Return whether the domain's QEMU has exited, other than for `xl destroy`."""
+        ...
+
+    def interfaces(self, domid: int) -> list[str]:
+        """Return the names of the domain's network interfaces on this host, some of which may not exist."""
         ...
 
     def foreign_saver(self, domid: int) -> str | None:
@@ -205,6 +209,9 @@ class XenDomainOps:
         if not device_model.has_exited(self._store, domid) or lib.xen_domain_state(self._libs, domid, info):
             return False
         return not info.flags & (lib.XEN_STATE_PAUSED | lib.XEN_STATE_DYING)
+
+    def interfaces(self, domid: int) -> list[str]:
+        return list(attached.interfaces_of(self._store, domid))
 
     def foreign_saver(self, domid: int) -> str | None:
         helper = migration_detect.helper_of(domid)

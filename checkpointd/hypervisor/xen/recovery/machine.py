@@ -150,6 +150,7 @@ class DomainPolled:
     has_device_model: bool = False
     device_model_lost: bool = False
     restart_fails: bool = False  # its output is blocked, and a new primary has just exited with a StateError
+    output_open: bool = False  # one of its interfaces is not known to be blocked
 
 
 @dataclass(frozen=True, slots=True)
@@ -443,7 +444,8 @@ class SupervisorMachine:
             remarks = [DEVICE_MODEL_LOST]
         if domain.restart_fails and self._peer_fences:  # in a cluster, the agent decides
             guest, remarks = GuestCondition.STRANDED, [RESTART_FAILS]
-        return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
+        detail = ", ".join([self._cause, *self._done, *remarks])
+        return [SendToPeer(EngineLost(self._uuid, guest, detail, domain.output_open))]
 
     def _on_reply(self, message: Message) -> list[SupervisorInstruction]:
         """Handle the secondary's reply during recovery. Enter DONE if the reply confirms the guest's end. If it reports

@@ -313,7 +313,7 @@ class EngineMonitor:
             domain = self._ops.query(self._domid)
         except HypervisorError as error:
             self._log_retry("The state query", error)
-            return m.DomainPolled(None, suspended=not self._is_being_saved())
+            return m.DomainPolled(None, suspended=not self._is_being_saved(), output_open=self._is_output_open())
         if domain is None or domain.uuid != self._uuid:
             return m.DomainPolled(EndReason.DESTROYED, suspended=False)
         suspended = domain.suspended and not self._is_being_saved()
@@ -325,7 +325,13 @@ class EngineMonitor:
             has_device_model=domain.has_device_model,
             device_model_lost=domain.has_device_model and self._has_lost_device_model(),
             restart_fails=self._is_blocked_by_state_error(),
+            output_open=self._is_output_open(),
         )
+
+    def _is_output_open(self) -> bool:
+        with contextlib.suppress(HypervisorError, OSError):
+            return unplug.is_open(self._ops.interfaces(self._domid))
+        return True
 
     def _is_blocked_by_state_error(self) -> bool:
         if failure.has_recent_state_error(self._run_dir, self._uuid):

@@ -8,6 +8,7 @@ an operator overrides it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -97,6 +98,13 @@ def is_blocked(run_dir: Path, domid: int, uuid: str) -> bool:
     if state is None or state.uuid != uuid or state.may_unplug or not state.links:
         return False
     return all(tc.is_redirected(link.index) for link in state.links.values())
+
+
+def is_open(interfaces: Iterable[str]) -> bool:
+    """Return whether one of these interfaces exists and passes its output. Without an engine, nothing blocks a new
+    interface, or restores a filter that another program has removed. Raises OSError.
+    """
+    return any(index is not None and not tc.is_redirected(index) for index in map(tc.index_of, interfaces))
 
 
 def _was_unplugged_manually(state: OutputState) -> bool:

@@ -236,6 +236,15 @@ def test_supervisor_killed_is_replaced(host: PrimaryHost) -> None:
     until(host.recovered, "recovery")
 
 
+def test_vif_that_is_attached_without_an_engine_is_reported_as_open(rig: Rig, host: PrimaryHost) -> None:
+    host.domain.set("vifs", "vif4.0-emu")  # the guest has unplugged it
+    host.engine(peer=rig).kill()
+    wait_released(rig)
+    assert not any(message.output_open for message in received(rig, EngineLost))
+    host.domain.set("vifs", "vif4.0-emu lo")
+    until(lambda: received(rig, EngineLost)[-1].output_open, "a report of the open output")
+
+
 def test_engine_lost_is_repeated_until_new_engine_starts(rig: Rig, host: PrimaryHost) -> None:
     answer(rig, EngineLost, EngineLostAck(SESSION))
     engine = host.engine(peer=rig)

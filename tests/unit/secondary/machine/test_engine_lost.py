@@ -9,8 +9,9 @@ import pytest
 from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.ha.standby.problems import FENCE_WITHHELD, replica_stale
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState, translation
 from checkpointd.secondary.machine import events as ev
+from checkpointd.wire.messages import EngineLost, GuestCondition
 from tests.support.rigs.secondary_machine import (
     CLAIM,
     FENCED,
@@ -166,6 +167,19 @@ def test_replica_becomes_stale_after_a_gap_or_with_an_unsafe_engine(first: bool,
     feed(secondary, hello(session=2, first_epoch=10_001, lossless=second))
     feed(secondary, *map(tick, range(gap, 5 * RESTART, SECOND)))
     lose_host(secondary, 5 * RESTART)
+    assert lost_because(secondary) == "replica-stale"
+
+
+@pytest.mark.parametrize("contact", ["supervisor", "new engine"])
+def test_replica_becomes_stale_once_the_supervisor_has_reported_open_output(contact: str) -> None:
+    secondary = lossless_standby()
+    lost = EngineLost("", GuestCondition.RUNNING, "killed", output_open=True)
+    feed(secondary, report(0, running=True), translation.contact_event(lost, 1, SECOND))
+    if contact == "new engine":
+        feed(secondary, hello(session=2, first_epoch=10_001, lossless=True))
+    for now in range(SECOND, 5 * RESTART, SECOND):
+        feed(secondary, *[report(now, running=True)] * (contact == "supervisor"), tick(now))
+    assert ev.FencePeer(2) not in lose_host(secondary, 5 * RESTART)
     assert lost_because(secondary) == "replica-stale"
 
 

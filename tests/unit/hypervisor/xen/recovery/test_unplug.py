@@ -89,6 +89,12 @@ def test_manually_unplugged_output_is_not_reported_as_blocked(
     assert not path.exists()
 
 
+def test_output_is_open_once_its_filter_is_removed(redirected: set[int]) -> None:
+    assert not unplug.is_open(["lo", "vif4.0-emu"])
+    redirected.clear()
+    assert unplug.is_open(["lo", "vif4.0-emu"])
+
+
 def test_guest_without_network_is_not_reported(tmp_path: Path, domain: FileDomain) -> None:
     for may_unplug in (False, True):
         write_state(tmp_path, replace(STATE, may_unplug=may_unplug, links={}))
