@@ -58,17 +58,17 @@ class OldGuest:
             self.status = OldGuestStatus.UNKNOWN
         if not standby.unreachable_ns and not _is_engine_lost(standby):
             self._ran_until_ns = now_ns
-            self._on_contact(now_ns, standby)
+            # After a long gap, an engine proves nothing: the guest may have had another secondary meanwhile.
+            is_continuous = now_ns - (self._blocked_until_ns or 0) <= self._restart_ns
+            self._on_contact(now_ns, is_blocked=standby.lossless and is_continuous)
 
     def on_engine_reported_lost(self, now_ns: int, standby: Standby, *, running: bool, is_open: bool) -> None:
         """Record the supervisor's report that the engine is lost. `is_open`: the guest's output may be passing."""
-        if is_open:
-            self._blocked_until_ns = None
         if not _is_engine_lost(standby):
             self.on_engine_detached(now_ns)
         if running:
             self._ran_until_ns = now_ns
-        self._on_contact(now_ns, standby)
+        self._on_contact(now_ns, is_blocked=standby.lossless and not is_open)
         self.status = OldGuestStatus.RUNNING if running else OldGuestStatus.STALLED
 
     def on_engine_detached(self, now_ns: int) -> None:
@@ -119,15 +119,9 @@ class OldGuest:
         if self._outdated_ns is not None:  # the guest may have run since the last contact, not only since a probe
             self._outdated_ns = min(self._outdated_ns, standby.last_contact_ns)
 
-    def _on_contact(self, now_ns: int, standby: Standby) -> None:
-        """Record that an engine or its supervisor is in contact, which releases no output without this secondary.
-
-        After a long gap, that proves nothing: the guest may have been protected by another secondary meanwhile.
-        """
-        if not standby.lossless:
-            self._blocked_until_ns = None
-        elif self._blocked_until_ns is not None and now_ns - self._blocked_until_ns <= self._restart_ns:
-            self._blocked_until_ns = now_ns
+    def _on_contact(self, now_ns: int, *, is_blocked: bool) -> None:
+        """Record whether the output is known to be still blocked. If not, it is unknown until the next commit."""
+        self._blocked_until_ns = now_ns if is_blocked and self._blocked_until_ns is not None else None
 
     def _outdate(self, since_ns: int) -> None:
         if self._outdated_ns is None:

@@ -327,10 +327,12 @@ class PairStandbyArbiter:
     def awaits_primary(self, standby: Standby) -> bool:
         """Return whether the secondary must delay its exit, because the replica may still be needed for a failover.
 
-        If the guest has run for long beyond the replica, that is only until the probe of the primary has ended.
+        It need not for a stale replica once the probe of the primary has ended, or while the guest has long had no
+        engine that could invalidate the replica.
         """
-        undecided = standby.state is SecondaryState.PEER_LOST and self.step is not FenceStep.BLOCKED
-        return undecided or not self.old_guest.ahead_ns(standby)
+        if standby.state is SecondaryState.PEER_LOST:
+            return self.step is not FenceStep.BLOCKED or not self.old_guest.stale_ns(standby)
+        return not self.old_guest.ahead_ns(standby)
 
     def mutes(self, record: Ownership) -> bool:
         """Return False: a pair's secondary must keep replying, as nothing else informs the primary of a failover."""

@@ -183,6 +183,21 @@ def test_replica_becomes_stale_once_the_supervisor_has_reported_open_output(cont
     assert lost_because(secondary) == "replica-stale"
 
 
+def test_supervisor_that_returns_after_a_gap_proves_that_the_output_has_stayed_blocked() -> None:
+    secondary = lossless_standby()
+    feed(secondary, report(0, running=True), report(3 * RESTART, running=True))
+    assert lose_host(secondary, 3 * RESTART + SECOND) == [ev.FencePeer(2)]
+
+
+def test_secondary_must_not_exit_between_the_fences_for_a_guest_whose_engine_was_long_lost() -> None:
+    secondary = lossless_standby()
+    feed(secondary, report(0, running=True), report(3 * RESTART, running=True))
+    assert not secondary.needs_invalidation
+    lose_host(secondary, 3 * RESTART + SECOND)
+    feed(secondary, ev.FenceDone(2, NOT_FENCED, 3 * RESTART + SECOND))
+    assert pair(secondary).awaits_primary(secondary.report)
+
+
 def stale_with_new_engine() -> SecondaryMachine:
     """The guest ran without an engine for twice the timeout. Its new engine has not sent an epoch yet."""
     secondary = in_standby()
