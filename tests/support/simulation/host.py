@@ -128,6 +128,7 @@ class Host(ABC):
         self.uplink = True  # to the clients
         self.storage, self.storage_since_ns = "works", 0  # of the guest's volume; also "hangs" or "fails"
         self._previous_storage = "works"  # its condition before that time
+        self.storage_repairs = 0  # how often it has begun to work again
         self.is_slow = False  # the storage works, but a takeover would take too long
         self.is_kept_off = False  # an operator has asserted that with --force
         self.undetected_rollbacks: set[Host] = set()  # the hosts whose old copies it had no means to detect
@@ -165,6 +166,7 @@ class Host(ABC):
         """Change the storage's condition. A repeated fault continues the present one."""
         if condition != self.storage:
             self._previous_storage, self.storage, self.storage_since_ns = self.storage, condition, self.world.now
+            self.storage_repairs += condition == "works"
 
     @property
     def _last_probe_failed(self) -> bool:

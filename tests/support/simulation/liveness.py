@@ -193,9 +193,8 @@ class LivenessOracle:
         self._since_ns = dict.fromkeys(world.hosts, -DISTURBANCE_NS)  # the last sample at which each host could not
         self._current: list[Host] = []  # those of them that had every confirmed write
         self._wasted: list[Host] = []  # those that were then dropped by an owner whose storage has not worked since
-        self._in_session_ns: dict[
-            Host, int
-        ] = {}  # the last sample at which a pair's standby had a replica and a session
+        self._repairs = {host: host.storage_repairs for host in world.hosts}  # a repair may not last until a sample
+        self._in_session_ns: dict[Host, int] = {}  # the last sample at which a pair's standby had a replica's session
         self._secondaries: dict[Host, object] = {}  # the processes at that sample
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
         self._left_behind: set[Host] = set()  # another has run the guest with open output since they were standbys
@@ -410,7 +409,8 @@ class LivenessOracle:
         unblocked = [host for host in world.hosts if host.domain and not (host.domain.buffering or host.domain.held)]
         self._left_behind = set(world.hosts if unblocked else self._left_behind) - {*standbys, *unblocked}
         self._current = [host for host in standbys if world.oracles.is_current(host.promotable_replica())]
-        if any(host.domain and host.storage == "works" for host in world.hosts):
+        repairs, self._repairs = self._repairs, {host: host.storage_repairs for host in world.hosts}
+        if any(each.domain and (each.storage == "works" or each.storage_repairs > repairs[each]) for each in repairs):
             self._wasted = []
         for host in standbys:
             if isinstance(host, PairHost) and host.other.engine and host.other.engine.peer_process is host.secondary:
