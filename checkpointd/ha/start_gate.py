@@ -334,8 +334,8 @@ def read_content(
 ) -> dict[str, ContentReport]:
     """Return the checksums of the `extents` that the peer has requested of the guest's volumes, by disk.
 
-    `eras`: for each disk of a running guest, a function that reads its era map. Only its OSError and ValueError are
-    caught.
+    `eras`: for each disk of a running guest, a function that reads its era map. Raises StateError if a change log
+    cannot be read at present, and the HypervisorError of such a function.
     """
     return {
         disk: ChangeLog(records.host_dir, uuid, disk).report(disks[disk], wanted, eras.get(disk))

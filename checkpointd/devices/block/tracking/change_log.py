@@ -49,6 +49,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
 )
 from checkpointd.devices.block.volume import identity, loop_of
 from checkpointd.util import atomic, codec, state_file
+from checkpointd.util.errors import StateError
 from checkpointd.util.fs import open_fd
 
 log = logging.getLogger(__name__)
@@ -210,13 +211,14 @@ class ChangeLog:
         """Return the checksum of each extent, and whether its region is dirty, for another host's containment check.
 
         `extents`: offset and length, in bytes. `read` returns the era map's content while the guest runs. Without a
-        valid change log, no region counts as dirty. Raises no OSError.
+        valid change log, no region counts as dirty. Raises StateError if the log cannot be read at present: the other
+        host would take each later write for a restore, and report a split brain.
         """
         found = {}
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
             found = {each[:2]: each.crc for each in write_evidence.sample(volume, extents)}
         since, dirty, peers, epochs, crash_peer = "", None, [], {}, ""
-        with suppress(OSError, ValueError, state_file.NewerStateError):
+        try:
             if record := self.load():
                 if read is None and self._is_open(record):
                     dirty = b""
@@ -227,6 +229,12 @@ class ChangeLog:
                 points = [*(point for each in record.peers for point in each.points), *record.points]
                 epochs = {each.session: each.first for each in points}
                 since, crash_peer, epochs[record.since] = record.since, record.crash_peer, record.since_epoch
+        except (FileNotFoundError, ValueError, state_file.NewerStateError):
+            pass
+        except OSError as error:
+            raise StateError(
+                f"Cannot read the change log {self._path}: {error.strerror}. If this persists, check `dmesg`."
+            ) from error
         readings = (
             Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))
             for offset, length in extents

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import time
@@ -32,6 +33,7 @@ from checkpointd.devices.block.tracking.write_evidence import NO_EVIDENCE, Integ
 from checkpointd.native import write_log
 from checkpointd.primary.disk.tracking import HORIZON, ChangeTracking
 from checkpointd.secondary.disk.baselines import SessionRange, sync_point, with_session
+from checkpointd.util.errors import StateError
 from tests.support.fakes.disks import HEAD
 
 REGIONS = 12
@@ -337,6 +339,20 @@ def test_report_has_no_written_region_without_a_log_and_all_without_tracking(hos
     assert written(host) == ("", [*range(REGIONS)])
     host.log.remove()
     assert written(host) == ("", [])
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EMFILE, errno.ENOMEM])
+@pytest.mark.parametrize("part", ["record", "stored map", "running map"])
+def test_report_fails_while_the_log_is_unreadable(
+    host: Host, monkeypatch: pytest.MonkeyPatch, part: str, code: int
+) -> None:
+    fail = Mock(side_effect=OSError(code, os.strerror(code)))
+    with monkeypatch.context() as patch:
+        if part != "running map":
+            patch.setattr(*((ChangeLog, "load") if part == "record" else (era_map, "read")), fail)
+        with pytest.raises(StateError, match=os.strerror(code)):
+            host.log.report(host.volume, [(5 * REGION_BYTES, 512)], fail if part == "running map" else None)
+    assert 5 in written(host)[1]
 
 
 def test_report_reads_single_sectors_and_nothing_beyond_the_volume(host: Host) -> None:
