@@ -80,14 +80,15 @@ def test_recover_after_rebuild_keeps_latest_owner(site: Site, etcd: str) -> None
 
 
 @pytest.mark.parametrize("command", ["failover", "standalone"])
-def test_override_without_quorum_serves_clients_and_is_recovered(site: Site, command: str) -> None:
+def test_override_without_quorum_serves_clients_and_reaches_etcd_without_a_command(site: Site, command: str) -> None:
     lost, survivor = (site.alpha, site.beta) if command == "failover" else (site.beta, site.alpha)
     site.rig.etcd.kill(0)
     lost.power_off()
     survivor.wait_for(lambda status: not survivor.call(command, "web", "--force").returncode, "an override")
     assert site.client.get("k").value == "kept"
     site.rig.etcd.start()
-    assert f"web: owner {survivor.name}, standby none" in survivor.run("cluster", "rebuild")
+    until(lambda: "An operator has made" in survivor.run("history", "web"), "the override in etcd")
+    assert "Nothing was changed" in survivor.run("cluster", "rebuild")
     lost.power_on()
     site.wait_protected_on(survivor)
     assert site.client.get("k").value == "kept"
@@ -127,7 +128,7 @@ def test_override_of_former_owner_after_a_failover_stays_frozen_until_discard(si
     site.wait_protected_on(beta)
 
 
-def test_overrides_on_both_hosts_stay_frozen_until_discard(site: Site) -> None:
+def test_overrides_on_both_hosts_run_one_copy_and_keep_the_other_until_discard(site: Site) -> None:
     alpha, beta = site.alpha, site.beta
     site.rig.etcd.kill(0)
     alpha.power_off()
@@ -137,9 +138,13 @@ def test_overrides_on_both_hosts_stay_frozen_until_discard(site: Site) -> None:
     alpha.power_off()
     site.rig.etcd.start()
     alpha.power_on()
+    assert site.client.get("k").value == "kept"  # the first host that returns writes its override to etcd, and boots
     beta.power_on()
-    assert "split brain" in beta.call("cluster", "rebuild").stdout
+    until(lambda: "split brain" in beta.call("cluster", "rebuild").stdout, "the conflict")
+    assert not beta.hypervisor.domains()
+    alpha.run("guest", "destroy", "web", "--namespace", alpha.name)
     alpha.run("discard", "web")
     until(lambda: "web: owner beta" in beta.call("cluster", "rebuild").stdout, "a report without the discarded copy")
+    beta.run("start", "web")
     site.wait_protected_on(beta)
     assert site.client.get("k").value == "kept"

@@ -114,9 +114,11 @@ class DurabilityChecker:
 class DurabilityClient(Closing):
     """Sets and saves keys in a thread, until close()."""
 
-    def __init__(self, addresses: Addresses, *, retry: float = RETRY, cold: bool = False) -> None:
-        """`cold`: also save keys that are rarely written again, so that the disk has cold regions with data."""
-        self._retry, self._cold = retry, cold
+    def __init__(self, addresses: Addresses, *, retry: float = RETRY, cold: bool = False, saves: bool = True) -> None:
+        """`cold`: also save keys that are rarely written again, so that the disk has cold regions with data. `saves`:
+        False for a guest without a disk.
+        """
+        self._retry, self._cold, self._saves = retry, cold, saves
         self.checker = DurabilityChecker()
         self.answers: list[Answer] = []
         self.write_confirmed = threading.Event()  # set by each reply to a `save`; clear it at will
@@ -134,7 +136,7 @@ class DurabilityClient(Closing):
     def _requests(self) -> Iterator[tuple[str, str]]:
         """Yield the verb and the key of each request."""
         for number in itertools.count(1):
-            yield "save" if number % 3 == 0 else "set", f"k{number // 3 % KEYS}"
+            yield "save" if self._saves and number % 3 == 0 else "set", f"k{number // 3 % KEYS}"
             if self._cold and number % COLD_EVERY == 0:
                 yield from ((verb, f"cold{number // COLD_EVERY % COLD_KEYS}") for verb in ("set", "save"))
 

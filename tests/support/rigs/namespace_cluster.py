@@ -256,8 +256,8 @@ class Cluster(Closing):
         memory: str = "4MiB",
         cold: bool = False,
     ) -> Guest:
-        """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client. `cold`: see
-        DurabilityClient.
+        """Boot the guest g0, g1, ..., protect it with these options, and start its client. `disk`: the options for its
+        disk, if any. `cold`: see DurabilityClient.
         """
         number = len(self.guests)
         name, port, uuid = f"g{number}", FIRST_PORT + number, f"{number:08}-0000-4000-8000-000000000000"
@@ -266,7 +266,8 @@ class Cluster(Closing):
         assert process.has_booted(), process.tail()
         host.run("protect", name, *options)
         addresses = {each.name: (each.client_address, port) for each in self.hosts}
-        self.guests.append(Guest(name, uuid, self._stack.enter_context(DurabilityClient(addresses, cold=cold))))
+        client = DurabilityClient(addresses, cold=cold, saves=bool(disk))
+        self.guests.append(Guest(name, uuid, self._stack.enter_context(client)))
         return self.guests[-1]
 
     def close(self) -> None:
