@@ -476,11 +476,15 @@ class StorageCampaign:
         return True
 
     def _restore_owner(self, host: Machine) -> bool:
-        """The standby returns first. Without it, a restore of only dirty regions could not be detected."""
+        """The standby returns first. Without it, a restore of only dirty regions could not be detected. In COLO mode,
+        the restore must also undo a write that a checkpoint has replicated (docs/guide/ownership.md, "Limits").
+        """
         site, peer = self.site, self.site.other(host)
         if not self._is_settled(host):
             return False
         backup = self._earlier_content(host)
+        if site.mode == "colo" and not (site.write() and site.compare_volumes()):
+            return False
         if site.crash(host, peer, host):
             self._restore_crashed(host, backup, "owner")
             site.power_on(peer)
