@@ -38,6 +38,7 @@ POLL_INTERVAL = 0.1  # s between two recovery steps
 # s without a running or starting guest until it counts as lost: with a surviving copy, and without one. The heartbeat
 # timeout is at most 2.5 s, and a failover in progress shows in the status.
 LOST_AFTER = (10.0, 4.0)
+SWITCHED_OVER = "The guest now runs on the secondary's host"  # in the primary's log
 WRITES_MISSING = "does not have its last disk writes"  # in the primary's log after the guest has shut down
 RETRY_AFTER = 1.0  # s between two starts of the same daemon, or two overrides
 
@@ -74,6 +75,7 @@ class Guest:
     primary_host: str = ""  # the host on which it was last seen
     gone_since: float | None = None  # since when no process runs it
     confirmed: float = 0.0
+    protected_by: tuple[str, Daemon] | None = None  # the guest's process and its primary, when it was last protected
 
     @property
     def name(self) -> str:
@@ -297,6 +299,7 @@ class Deployment(Closing):
             return f"{guest.name} does not reply"
         with self.lock:
             guest.copies.protected(process.place, self.secondary_place(peer))
+            guest.protected_by = process.place, engine
         return ""
 
     def _seen(self, guest: Guest, process: GuestProcess) -> None:
@@ -340,6 +343,8 @@ class Deployment(Closing):
 
     def _lost(self, guest: Guest) -> None:
         with self.lock:
+            if guest.protected_by and SWITCHED_OVER in guest.protected_by[1].text():
+                guest.copies.killed(guest.protected_by[0], "destroyed after a yield")
             left, timeline = guest.copies.left, "; ".join(guest.copies.timeline)
         if left:
             self.violations.append(
