@@ -316,7 +316,11 @@ def _query_link(
             reply = connection.request(request, StartReply, REPLY_TIMEOUT)
             for _ in range(CONTENT_ROUNDS):
                 if reply.extents:
-                    request = replace(request, content=read_content(records, record.uuid, paths, {}, reply.extents))
+                    try:
+                        content = read_content(records, record.uuid, paths, {}, reply.extents)
+                    except StateError as error:  # unlike an unreachable peer, this must never permit the start
+                        return Problem(RefusalCode.NOT_COMPARED, str(error), "Retry.")
+                    request = replace(request, content=content)
                     reply = connection.request(request, StartReply, REPLY_TIMEOUT)
             return reply.objection
     except (CheckpointdError, ValueError) as error:

@@ -35,6 +35,7 @@ class RefusalCode:
     MOVED: Final = "moved"  # the stopped guest was switched over to the peer, and has not booted there
     STALE: Final = "stale"  # the peer's disks descend from these, or it owns the guest in a later term
     SPLIT_BRAIN: Final = "split-brain"  # neither copy descends from the other
+    UNREADABLE: Final = "storage"  # an I/O error on either host has prevented the comparison of the copies
     NOT_ASSIGNED: Final = "not-assigned"  # the administrator of this host has not given the volume to the guest
     NO_PERMIT: Final = "no-permit"  # the cluster has not confirmed since this host's boot that it owns the guest
     STOPPED: Final = "guest-stopped"  # either host of a stopped guest may boot it, so only etcd can permit that
@@ -372,6 +373,16 @@ def may_overwrite(
                 "it.",
                 f"On the secondary's host, run `checkpointd disk assign {record.uuid} {shlex.quote(probe.path)}`.",
             )
+    error = next((each.evidence.error for each in volumes if each.path == comparison.path), "")
+    if comparison.reason is Reason.SOURCE_UNREADABLE or (comparison.reason is Reason.UNVERIFIED and error):
+        # No evidence of a split brain, which would be stored and outlast the error.
+        cause = f"cannot be verified: {error}" if comparison.reason is Reason.UNVERIFIED else comparison.reason.text
+        return Problem(
+            RefusalCode.UNREADABLE,
+            f"The secondary's copy of {record.display_name} ({comparison.path}) {cause}. Nothing is overwritten.",
+            f"Check `dmesg` on both hosts. If the error is permanent, `checkpointd discard "
+            f"{shlex.quote(record.display_name)}` on the secondary's host permits a resync without the comparison.",
+        )
     return split_brain(record.display_name, comparison.reason, comparison.path) if comparison.reason else None
 
 

@@ -135,7 +135,13 @@ class DaemonError(CheckpointdError):
 class VolumeError(CheckpointdError):
     """A volume cannot be used: it is missing, in use, or belongs to another guest."""
 
-    problem_code = "volume-error"
+    problem_code: ClassVar[ProblemCode] = "volume-error"
+
+
+class VolumeReadError(VolumeError):
+    """An I/O error on either host has prevented the comparison of two volumes. The primary retries."""
+
+    problem_code = "storage"
 
 
 class VolumeSizeError(HypervisorError):

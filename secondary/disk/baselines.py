@@ -34,7 +34,14 @@ from checkpointd.devices.block.tracking.baseline import (
 )
 from checkpointd.devices.block.tracking.change_log import ChangeLog, clean_samples
 from checkpointd.devices.block.tracking.peer_bitmaps import PeerBitmap, peer_of
-from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
+from checkpointd.devices.block.tracking.write_evidence import (
+    INTACT,
+    MODIFIED,
+    NO_EVIDENCE,
+    Integrity,
+    VolumeEvidence,
+    after_error,
+)
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.inheritance import Inheritance
@@ -292,8 +299,10 @@ class Baselines:
         """Start the change logs of synced volumes that are about to stop being a replica. Call this again after
         DiskStore.hand_over(). An error is only logged, so that it cannot prevent a failover.
         """
-        try:
+        stored = _SessionsFile(store.name, [])
+        with suppress(OSError):  # without that file, the next resync compares the entire disk
             stored = self._load(store)
+        try:
             point = sync_point(stored.sessions, store.synced) if store.undo is UndoState.NONE else None
             points = (point or SyncPoints(_new_session(store), 0, 0),)  # no other volume shares the latter
             for disk, path in paths.items():
@@ -351,8 +360,8 @@ class Baselines:
                 return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions, point=point)
             merged = stored.merged(journal.epoch, disk, geometry.measure(volume).size)
             writes = recent_writes(journal, disk, volume)
-        except OSError:
-            return NO_EVIDENCE
+        except OSError as error:
+            return after_error(error)
         # The secondary VM's writes may differ from the primary VM's, even if their output was the same.
         samples = clean_samples(journal.samples.of(disk), merged)
         return VolumeEvidence(Integrity.INTACT, samples, ours, clean_samples(writes, merged), point)

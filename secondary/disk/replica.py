@@ -418,10 +418,10 @@ class GuestDisks:
 
     def load_stored_state(self, name: str, volumes: Mapping[str, str]) -> None:
         """Read the state in which an earlier process has left the volumes of the guest `name`, so status() shows it."""
-        found = scan_journal(self._journal, volumes)
-        if found is not None:
-            self._stored = found
-            self._log_mismatch(name, found.mismatch)
+        with suppress(OSError):  # the next session reports it
+            if found := scan_journal(self._journal, volumes):
+                self._stored = found
+                self._log_mismatch(name, found.mismatch)
 
     def _log_mismatch(self, name: str, mismatch: Problem | None) -> None:
         if mismatch and mismatch != self._mismatch:

@@ -62,8 +62,8 @@ def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | 
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
-    """Return the stored_state() of the journal at `path` and the volumes at `paths`, by disk. None: there is no
-    readable journal. Takes no lock, so the result is valid only if no DiskStore writes meanwhile.
+    """Return the stored_state() of the journal at `path` and the volumes at `paths`, by disk. None: the journal is
+    missing or damaged. Takes no lock, so the result is valid only if no DiskStore writes meanwhile. Raises OSError.
     """
     try:
         with ExitStack() as files:
@@ -73,7 +73,7 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
                 with suppress(OSError):  # the next session reports it
                     volumes[disk] = files.enter_context(closing(DirectFile(Path(volume), read_only=True)))
             return stored_state(journal, volumes, mark_of(path))
-    except (OSError, StateError):
+    except (FileNotFoundError, StateError):
         return None
 
 

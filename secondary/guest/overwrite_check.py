@@ -9,7 +9,6 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -18,7 +17,14 @@ from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, ContentReport, Extents, Integrity
+from checkpointd.devices.block.tracking.write_evidence import (
+    INTACT,
+    MODIFIED,
+    ContentReport,
+    Extents,
+    Integrity,
+    VolumeEvidence,
+)
 from checkpointd.devices.block.volume import set_label
 from checkpointd.ha import consent, containment, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
@@ -29,7 +35,7 @@ from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.stored_state import scan_journal
 from checkpointd.util.domain_info import identity_of
-from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
+from checkpointd.util.errors import CheckpointdError, SplitBrainError, StateError, VolumeError, VolumeReadError
 from checkpointd.wire.messages import Hello
 
 if TYPE_CHECKING:
@@ -38,6 +44,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_ERRORS: Final[Mapping[str, type[CheckpointdError]]] = {
+    RefusalCode.SPLIT_BRAIN: SplitBrainError,
+    RefusalCode.UNREADABLE: VolumeReadError,
+}
 _UNNAMED: Final = VolumeProbe("", "its disks", "")  # stands for the volumes of a host that has lost its record
 
 
@@ -184,9 +194,18 @@ class OverwriteCheck:
     def probe(self, record: Ownership, paths: Mapping[str, Path], disks: GuestDisks | None) -> list[VolumeProbe]:
         """Return the state of the volumes at `paths`, by disk, each with the evidence of its journal or change log."""
         host_dir, journal = self._records.host_dir, disks.journal if disks else None
+        unreadable = ""
         if journal is None and record.replicas:
-            journal = scan_journal(journal_of(host_dir, self._uuid), record.replicas)
-        found, replica = [], partial(Baselines(host_dir, self._uuid).evidence, journal)
+            try:
+                journal = scan_journal(journal_of(host_dir, self._uuid), record.replicas)
+            except OSError as error:
+                unreadable = str(error.strerror)
+        found = []
+
+        def replica(disk: str, path: Path) -> VolumeEvidence:
+            evidence = Baselines(host_dir, self._uuid).evidence(journal, disk, path)
+            return evidence._replace(error=unreadable) if unreadable else evidence
+
         for volume in start_gate.probe_paths(paths):
             path, known = Path(volume.path), record.volume(volume.path)
             evidence = INTACT if consent.is_valid(known) else inspect(host_dir, record, volume.disk, path, replica)
@@ -207,7 +226,7 @@ class OverwriteCheck:
     def _require(self, record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison) -> None:
         refusal = start_rules.may_overwrite(record, volumes, comparison, created=self._hypervisor.creates_volumes)
         if refusal is not None:
-            raise (SplitBrainError if refusal.code == RefusalCode.SPLIT_BRAIN else VolumeError)(str(refusal))
+            raise _ERRORS.get(refusal.code, VolumeError)(str(refusal))
 
     def _as_secondary(
         self,

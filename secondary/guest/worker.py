@@ -59,6 +59,7 @@ from checkpointd.util.errors import (
     SplitBrainError,
     StateError,
     UnsupportedGuestError,
+    VolumeReadError,
     VolumeSizeError,
 )
 from checkpointd.util.problem import Problem, ProblemCode
@@ -221,7 +222,8 @@ class ReplicaWorker:
                 return ContentRequest(extents)
         except (CheckpointdError, OSError) as error:
             code: ProblemCode = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
-            return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
+            temporary = isinstance(error, VolumeSizeError | VolumeReadError)
+            return DisksUnusable(hello.session, str(error), temporary=temporary, code=code)
         try:
             self._restorer.start_context_check(hello.info, hello.static_records)  # now, to overlap the pre-copy
             # An unknown session that resumes sends no epoch.

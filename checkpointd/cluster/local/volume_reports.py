@@ -188,7 +188,10 @@ def _of_journal(host_dir: Path, record: Ownership, volume: VolumeRecord, *, in_s
     if block and (in_session or block.state is DiskState.INCONSISTENT):
         journal = StoredDiskState(block.state, block.epoch, block.time, block.undo, name=block.store)
     else:
-        journal = scan_journal(file, {volume.disk: volume.path})
+        try:
+            journal = scan_journal(file, {volume.disk: volume.path})
+        except OSError:
+            return {}
     found = inspect(host_dir, record, volume.disk, path, partial(baselines.evidence, journal))
     if journal is None or found.integrity is not Integrity.INTACT:
         return {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -297,3 +298,13 @@ def test_all_checks_of_a_volume_agree(
 
     accepted = change in (no_change, growth) or (change is foreign_write and not has_stamp(kind, step))
     assert found == dict.fromkeys(found, accepted)
+
+
+def test_volume_is_intact_after_a_failover_that_cannot_read_the_sessions_file(tmp_path: Path) -> None:
+    def hand_over(disks: GuestDisks) -> None:
+        with patch.object(disks.baselines, "_load", side_effect=OSError(errno.EIO, "Input/output error")):
+            disks.hand_over()
+
+    host = Standby(tmp_path / "host")
+    host.replicate(hand_over)
+    assert ChangeLog(host.state_dir, WEB, "xvda").inspect(host.image).integrity is Integrity.INTACT

@@ -187,12 +187,16 @@ class ChangeLog:
         """Return whether an idle volume still has what its guest last wrote to it, together with the samples of its
         last sync. Reads up to STOP_SAMPLES MiB, changes nothing, and never raises.
         """
-        with suppress(OSError, ValueError, state_file.NewerStateError):
+        try:
             for _ in range(2):  # close() may remove the map after the record was read
                 with suppress(FileNotFoundError):
                     if record := self.load():
                         # A guest that reboots under protection keeps its device, so the volume has not been released.
                         return write_evidence.INTACT if self._is_open(record) else self._inspect(record, volume)
+        except OSError as error:
+            return write_evidence.after_error(error)
+        except (ValueError, state_file.NewerStateError):
+            pass
         return write_evidence.NO_EVIDENCE
 
     def is_modified(self, volume: Path) -> bool:
@@ -284,8 +288,12 @@ class ChangeLog:
             path = self._directory / f"{self._stem}.{os.urandom(8).hex()}.eras"
             regions = bitmaps.region_count(size)
             with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-                os.posix_fallocate(file.fileno(), 0, era_map.size_of(kind, regions))
-                os.fsync(file.fileno())
+                try:
+                    os.posix_fallocate(file.fileno(), 0, era_map.size_of(kind, regions))
+                    os.fsync(file.fileno())
+                except OSError:
+                    path.unlink()  # it may have taken all free space, of which stop_tracking() needs a block
+                    raise
             os.utime(path, ns=(0, time.time_ns()))  # see _map_overwritten()
             if attach:
                 attach(path)

@@ -58,6 +58,7 @@ class VolumeEvidence(NamedTuple):
     recent_writes: tuple[RecentWrite, ...] = ()  # of a replica, newest first
     point: SyncPoints | None = None  # of a replica: the last epoch that has changed a disk; None: not known
     position: EpochId | None = None  # of a guest's own volume: see ha/position.py
+    error: str = ""  # the I/O error that has left the integrity UNKNOWN; a later attempt may succeed
 
     @property
     def extents(self) -> tuple[tuple[int, int], ...]:
@@ -106,6 +107,11 @@ class ContentId(NamedTuple):
 
     stamp: Stamp
     crc: int  # of its size and of samples, because the stamp of a block device does not outlast a reboot
+
+
+def after_error(error: OSError) -> VolumeEvidence:
+    """Return the evidence of a volume whose inspection has raised `error`. A missing file is no I/O error."""
+    return NO_EVIDENCE if isinstance(error, FileNotFoundError) else NO_EVIDENCE._replace(error=str(error.strerror))
 
 
 def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:

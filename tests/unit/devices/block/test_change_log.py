@@ -348,11 +348,24 @@ def test_report_fails_while_the_log_is_unreadable(
 ) -> None:
     fail = Mock(side_effect=OSError(code, os.strerror(code)))
     with monkeypatch.context() as patch:
-        if part != "running map":
-            patch.setattr(*((ChangeLog, "load") if part == "record" else (era_map, "read")), fail)
+        if part == "record":
+            patch.setattr(ChangeLog, "load", fail)
+        elif part == "stored map":
+            patch.setattr(era_map, "read", fail)
         with pytest.raises(StateError, match=os.strerror(code)):
             host.log.report(host.volume, [(5 * REGION_BYTES, 512)], fail if part == "running map" else None)
     assert 5 in written(host)[1]
+
+
+def test_start_without_space_for_its_map_frees_what_it_has_allocated(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.log.stop(host.era_file, host.volume)
+    before = {*host.state.rglob("*.eras")}
+    monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(OSError, match="No space"):
+        host.start()
+    assert {*host.state.rglob("*.eras")} == before
 
 
 def test_report_reads_single_sectors_and_nothing_beyond_the_volume(host: Host) -> None:
