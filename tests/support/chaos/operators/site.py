@@ -69,6 +69,7 @@ DIVERGE = "random"  # a request to which the two VMs reply differently
 CHANGING = ("state.json", "commands.jsonl")
 OVERRIDE = re.compile(r"`checkpointd (failover|standalone) \S+ --force`")
 REPLICA_ADVISED = "To boot from the replica"
+REBOOTING = "still has a domain on this host"  # the refusal while a rebooting guest waits at the start gate
 KEY = re.compile(rb"write-(\d+)-\d+\0")
 
 
@@ -622,6 +623,8 @@ class Site(Deployment, ABC):
         for host in (other, best):  # the start gate must refuse the older copy
             if (guest := self.boot(host)).code is None or self.running():
                 return "the guest has just booted"
+            if REBOOTING in guest.text() and wait(self.running, SERVE_LIMIT):
+                return "the guest has just rebooted"
             refusals.append(guest.text())
         self._require_ambiguity(" ".join(refusals))
         for host, refusal in zip((other, best), refusals, strict=True):

@@ -477,10 +477,11 @@ class StorageCampaign:
 
     def _restore_owner(self, host: Machine) -> bool:
         """The standby returns first. Without it, a restore of only dirty regions could not be detected. In COLO mode,
-        the restore must also undo a write that a checkpoint has replicated (docs/guide/ownership.md, "Limits").
+        the restore must also undo a whole checkpoint's writes (docs/guide/ownership.md, "Limits"). The comparison of
+        the volumes forces a checkpoint.
         """
         site, peer = self.site, self.site.other(host)
-        if not self._is_settled(host):
+        if not self._is_settled(host) or (site.mode == "colo" and not site.compare_volumes()):
             return False
         backup = self._earlier_content(host)
         if site.mode == "colo" and not (site.write() and site.compare_volumes()):
