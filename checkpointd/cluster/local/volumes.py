@@ -215,7 +215,8 @@ def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRec
 
 def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Path) -> None:
     """Raise VolumeError if a guest must not boot with the volume at `path` as `disk`, because the volume is missing or
-    has never received that disk's data, as after a forced failover before its first sync. Also raises StateError.
+    is not known to have that disk's data. That follows a forced failover before the disk's first sync, or after the
+    loss of the ownership record. Also raises StateError.
     """
     if not path.exists():  # the embedded backend would create an empty one
         raise VolumeError(
@@ -225,9 +226,9 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
     is_known = record.newest_volume(disk) or disk in record.accepted_volumes or disk in record.removed_disks
     if record.copy is Copy.CURRENT and not is_known:
         raise VolumeError(
-            f"{disk} was never copied to {path}, so {info.name} is not booted. Restore that volume if you need its "
-            f"data, and run `checkpointd disk accept {shlex.quote(info.name)} --volume "
-            f"{shlex.quote(f'{disk}={path}')}` on this host."
+            f"This host has no record that {disk} was copied to {path}, so {info.name} is not booted. Check that "
+            f"volume, restore it if its data is missing, and run `checkpointd disk accept {shlex.quote(info.name)} "
+            f"--volume {shlex.quote(f'{disk}={path}')}` on this host."
         )
 
 

@@ -312,7 +312,7 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     (volume,) = host.local.hypervisor.volume_paths(site.spec.info).values()
     provided = replace(host.local.records.load(UUID).volumes[0], content=VolumeContent.DISCARDED)  # and never synced
     host.local.records.update(UUID, lambda record: record.with_volumes([provided]))
-    assert "was never copied" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
+    assert "has no record that" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
     volume.unlink()
     assert "does not exist" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
 

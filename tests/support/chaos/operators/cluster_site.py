@@ -91,7 +91,7 @@ class ClusterSite(Site):
             if words[0] == "discard":
                 has_failed = bool(self.discard(host))
             elif words[:2] == ["disk", "accept"]:
-                has_failed = bool(self.accept(host, removed=True))
+                has_failed = bool(self.accept(host, "--disk disk"))
             else:
                 has_failed = bool(self.call(host, *words)[0])
             if has_failed:
@@ -182,7 +182,7 @@ class ClusterSite(Site):
         keep = processes[0].host if processes else self._by_keys()[0]
         if "`checkpointd disk accept" in status and not processes:
             owner = next((host for host in self.machines if f" on {host.name}: " in status), keep)
-            status = self.accept(owner, removed="--disk disk" in status)
+            status = self.accept(owner, status)
         if len(processes) > 1:
             self._destroy_one(processes)
         elif "runbook volume-path-changed" in status:

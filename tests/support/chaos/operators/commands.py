@@ -101,7 +101,7 @@ _EVERYWHERE = (
     Command(
         "disk accept {guest} --disk disk --volume disk={volume} --yes",
         Risk.OVERRIDE,
-        run=lambda site, host, _: site.accept(host, removed=True),
+        run=lambda site, host, _: site.accept(host, "--disk disk"),
     ),
     Command("discard {guest} --yes", Risk.OVERRIDE, run=lambda site, host, _: site.discard(host)),
     Command("disk assign {guest} {volume}", Risk.HOST),

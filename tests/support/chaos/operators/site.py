@@ -541,12 +541,15 @@ class Site(Deployment, ABC):
         self.counts["resyncs rolled back by `failover --force`"] += bool(before - self.keys(host))
         return ""
 
-    def accept(self, host: Machine, *, removed: bool = False) -> str:
-        """Run `disk accept`, and return its refusal; "": there was none. It excuses no loss. `removed`: accept the
-        volume in place of the removed disk.
+    def accept(self, host: Machine, advice: str = "") -> str:
+        """Run `disk accept` with the options that `advice` names, and return its refusal; "": there was
+        none. It excuses no loss.
         """
-        disk = ("--disk", "disk", "--volume", f"disk={self.volume_on(host)}")
-        options = ("--yes", "--namespace", self.namespace(host), *disk * removed)
+        options = ["--yes", "--namespace", self.namespace(host)]
+        if is_removed := "--disk disk" in advice:
+            options += ["--disk", "disk"]
+        if is_removed or "--volume disk=" in advice:
+            options += ["--volume", f"disk={self.volume_on(host)}"]
         code, text = self.call(host, "disk", "accept", self.guest.uuid, *options)
         if code <= 0 or not host.on:
             self.ambiguity = "disk accept"
@@ -631,7 +634,7 @@ class Site(Deployment, ABC):
             if REPLICA_ADVISED in refusal and not self.force(self.other(host), "failover"):
                 return "the replica has just been chosen"
         if "`checkpointd disk accept" in refusals[-1]:
-            if not (refusal := self.accept(best, removed="--disk disk" in refusals[-1])):
+            if not (refusal := self.accept(best, refusals[-1])):
                 return "the volume has just been accepted"
             refusals.append(refusal)
         if advice := OVERRIDE.search(refusals[-1]):
