@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import threading
 import time
@@ -14,7 +15,7 @@ from pathlib import Path
 
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.errors import CheckpointdError, SplitBrainError
 from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.checks import Copies
 from tests.support.chaos.operators.clients import ClientGroup
@@ -30,6 +31,7 @@ INTERVAL = "50ms"
 FENCE_TIMEOUT = 1.0  # s
 # s. As the manual recommends, host b's heartbeat timeout exceeds host a's timeout plus its fencing time.
 PEER_TIMEOUTS = {"a": 1.0, "b": 2.5}
+RESTART_TIMEOUT = 5  # s, for --engine-restart-timeout
 MEMORY = "4MiB"
 DISK = "2MiB"  # of each guest that has one
 DISKS = 2  # the first guests have a disk, one on each host
@@ -40,6 +42,7 @@ POLL_INTERVAL = 0.1  # s between two recovery steps
 LOST_AFTER = (10.0, 4.0)
 SWITCHED_OVER = "The guest now runs on the secondary's host"  # in the primary's log
 WRITES_MISSING = "does not have its last disk writes"  # in the primary's log after the guest has shut down
+HEARTBEAT_AGE = re.compile(r"no heartbeat has arrived from \S+ for ([\d.]+) s")  # printed by `failover --force`
 RETRY_AFTER = 1.0  # s between two starts of the same daemon, or two overrides
 
 
@@ -75,6 +78,7 @@ class Guest:
     primary_host: str = ""  # the host on which it was last seen
     gone_since: float | None = None  # since when no process runs it
     confirmed: float = 0.0
+    forced_stale: bool = False  # `failover --force` has started a stale replica, so the old copy needs a `discard`
     protected_by: tuple[str, Daemon] | None = None  # the guest's process and its primary, when it was last protected
 
     @property
@@ -232,7 +236,7 @@ class Deployment(Closing):
         return [
             *("secondary", "--listen", machine.link, "--peer-timeout", f"{PEER_TIMEOUTS[machine.name] * 1000:.0f}ms"),
             *("--fence-command", str(self.switch.command), "--fence-timeout", f"{FENCE_TIMEOUT * 1000:.0f}ms"),
-            *("--engine-restart-timeout", "5s", "--namespace", NAMESPACE),
+            *("--engine-restart-timeout", f"{RESTART_TIMEOUT}s", "--namespace", NAMESPACE),
         ]
 
     def start_engine(self, guest: Guest, process: GuestProcess) -> Daemon:
@@ -287,6 +291,8 @@ class Deployment(Closing):
             if now - guest.engine_since > RETRY_AFTER:
                 codes = [program.code for program in process.host.daemons if program.name == guest.engine_name]
                 self.log(f"{guest.name}: primary started on {process.host.name}; previous exit codes there: {codes}")
+                if guest.forced_stale and codes[-1:] == [SplitBrainError.exit_code]:
+                    self._discard(guest, self.other(process.host))
                 self.start_engine(guest, process)
             return f"{guest.name} has no primary"
         state = engine.last_state()
@@ -300,7 +306,12 @@ class Deployment(Closing):
         with self.lock:
             guest.copies.protected(process.place, self.secondary_place(peer))
             guest.protected_by = process.place, engine
+        guest.forced_stale = False
         return ""
+
+    def _discard(self, guest: Guest, machine: Machine) -> None:
+        code, text = machine.call("discard", guest.uuid, "--yes", "--namespace", NAMESPACE)
+        self.log(f"{guest.name}: discard on {machine.name}: {code} {text.strip()}")
 
     def _seen(self, guest: Guest, process: GuestProcess) -> None:
         if process.host.name != guest.primary_host:
@@ -335,6 +346,8 @@ class Deployment(Closing):
                 # The override is safe: no process runs the guest.
                 code, text = machine.call("failover", guest.uuid, "--force")
                 self.log(f"{guest.name}: failover --force on {machine.name}: {code} {text.strip()}")
+                if not code and (age := HEARTBEAT_AGE.search(text)):
+                    guest.forced_stale = float(age[1]) >= RESTART_TIMEOUT
             if state in ("peer-lost", "claiming", "claimed", "promoting", "failed", "engine-lost"):
                 return f"{guest.name} is {state} on {machine.name}"
         if now - guest.gone_since > LOST_AFTER[not guest.copies.left]:
