@@ -21,6 +21,9 @@ from tests.support.rigs.virtio_qemu import INTERPOSER, QemuBuild, VirtioQemu, pl
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
 
 OLD = b"o"  # the disk's initial content, so that a write of zeros changes it
+# Each write in flight needs a thread. QEMU starts none while one is idle, even if that one has just been signalled for
+# an earlier write. The later write then waits for the flush that the test holds. So QEMU starts with enough threads.
+THREADS = "-object", "main-loop,id=loop,thread-pool-min=16"
 
 
 class Disk:
@@ -112,7 +115,8 @@ def start(
     with ExitStack() as made:
 
         def boot(interposer: Path | None) -> Disk:
-            qemu = VirtioQemu(qemu_build, tmp_path_factory.mktemp("q"), dom0.lib.fake_frames(), interposer=interposer)
+            directory, memory = tmp_path_factory.mktemp("q"), dom0.lib.fake_frames()
+            qemu = VirtioQemu(qemu_build, directory, memory, interposer=interposer, devices=THREADS)
             guest = VirtioGuest(made.enter_context(closing(qemu)))
             guest.boot()
             return Disk(guest)
