@@ -101,15 +101,23 @@ class VolumeSamples:
         """Wrap the samples in `disks`, which must have an entry for every disk of the guest, even an empty one."""
         self._disks = disks
 
-    def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeSamples:
+    def outside(self, writes: WriteSet, volumes: Mapping[str, File], heads: dict[str, bytes]) -> VolumeSamples:
         """Return the samples that `writes` do not overlap, and that therefore stay valid while those are applied. If a
         disk loses all of its non-zero samples, new ones are read from the first HEAD_BYTES of its volume.
+
+        Afterwards `heads` has the content of each head that was searched and has no sample. The caller applies its
+        writes to that content, or removes it. The next call then reads that head only if it has a sample.
         """
         found = {}
         for disk, samples in self._disks.items():
-            left = _untouched(disk, samples, writes)
-            is_complete = _not_blank(left) or not _not_blank(samples)
-            found[disk] = left if is_complete else _read(volumes[disk], disk, writes)
+            found[disk], head = _untouched(disk, samples, writes), heads.pop(disk, b"")
+            if _not_blank(found[disk]) or not _not_blank(samples):
+                continue
+            if len(head) != _head_size(volumes[disk]) or _first_and_last(head, disk, writes):
+                head = _head(volumes[disk])
+            found[disk] = _first_and_last(head, disk, writes)
+            if not found[disk]:
+                heads[disk] = head
         return VolumeSamples(found)
 
     def including(self, ranges: Mapping[str, Sequence[tuple[int, int]]], volumes: Mapping[str, File]) -> VolumeSamples:
@@ -305,7 +313,11 @@ def _samples_in(content: bytes, start: int) -> Iterator[ExtentSample]:
 
 def _read(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
     """Return samples of the first and last non-zero sectors outside `writes` in a volume's first HEAD_BYTES."""
-    found = _untouched(disk, _samples_in(_head(volume), 0), writes)
+    return _first_and_last(_head(volume), disk, writes)
+
+
+def _first_and_last(head: bytes, disk: str, writes: WriteSet) -> list[ExtentSample]:
+    found = _untouched(disk, _samples_in(head, 0), writes)
     return found[:1] + found[1:][-1:]
 
 
@@ -336,8 +348,12 @@ def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
 
 def _head(volume: File) -> bytes:
     with suppress(OSError):  # a later read or write reports the error. At worst the disk is compared again
-        return volume.read(0, min(HEAD_BYTES, volume.size) // volume.sector * volume.sector)
+        return volume.read(0, _head_size(volume))
     return b""
+
+
+def _head_size(volume: File) -> int:
+    return min(HEAD_BYTES, volume.size) // volume.sector * volume.sector
 
 
 def _matches(volume: File, sample: ExtentSample) -> bool:
