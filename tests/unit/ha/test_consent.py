@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -18,7 +20,7 @@ from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.volume import identity
-from checkpointd.ha import containment, start_gate
+from checkpointd.ha import consent, containment, start_gate
 from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.disk import Write, replica
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -247,3 +249,20 @@ def test_block_device_that_was_extended_has_other_content(
     before = write_evidence.content_id(volume)
     os.truncate(volume, (4 << 20) + growth)
     assert write_evidence.has_content(volume, before) == (not growth)
+
+
+@pytest.mark.parametrize("failing", [0, 1, write_evidence.CONTENT_SAMPLES, write_evidence.CONTENT_SAMPLES + 1])
+def test_consent_after_one_read_error_stays_valid(
+    host: OwnedHost, monkeypatch: pytest.MonkeyPatch, failing: int
+) -> None:
+    """`failing` counts the reads of the consent, and then those of its check."""
+    reads, preadv = count(), os.preadv
+
+    def read(*arguments: Any) -> int:
+        if next(reads) == failing:
+            raise OSError(errno.EIO, "it is broken")
+        return preadv(*arguments)
+
+    monkeypatch.setattr(os, "preadv", read)
+    assert consent.is_valid(consent.to_destroy(host.image, identity(host.image), "xvda"))
+    assert next(reads) > failing

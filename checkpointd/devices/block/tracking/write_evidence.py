@@ -207,7 +207,9 @@ def _content_crc(volume: Path) -> int:
     spread = ((blocks * n // CONTENT_SAMPLES * SAMPLE_BYTES, SAMPLE_BYTES) for n in range(CONTENT_SAMPLES))
     crc = zlib.crc32(blocks.to_bytes(8))  # a block device may have been extended over other data
     for extent in ((0, CONTENT_HEAD), *spread):
-        with suppress(OSError):  # a resync may repair the sector
-            for each in sample(volume, [extent]):
-                crc = zlib.crc32(each.crc.to_bytes(4), crc)
+        for _ in range(2):  # an extent that is left out after a transient error would count as changed
+            with suppress(OSError):  # a resync may repair the sector
+                for each in sample(volume, [extent]):
+                    crc = zlib.crc32(each.crc.to_bytes(4), crc)
+                break
     return crc
