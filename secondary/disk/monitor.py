@@ -40,7 +40,7 @@ class VolumeMonitor:
         self._fence_check.set()
         self._fence_result: Problem | None = None
         self._probed = UNKNOWN  # the last result of the probes
-        self._probes = 0  # since the volumes were opened
+        self._probes = 0  # since the volumes were opened, or were checked for a failover
 
     def tick(self, now_ns: int) -> None:
         """Start the periodic verification and probe of the open volumes, if it is due. Call on the server thread."""
@@ -101,4 +101,6 @@ class VolumeMonitor:
 
     def _verify_for_fence(self) -> None:
         self._fence_result = self._disks.verify()
+        if self._fence_result is None:  # it counts as the periodic check, which would delay the promotion
+            self._probes = 1
         self._fence_check.set()

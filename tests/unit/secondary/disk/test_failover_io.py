@@ -18,8 +18,10 @@ from checkpointd.native.extents import Runs
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.files import UndoFile
+from checkpointd.secondary.disk.monitor import INTERVAL_NS, VolumeMonitor, VolumesVerified
 from checkpointd.secondary.disk.samples import HEAD_BYTES, VolumeSamples
 from checkpointd.secondary.disk.volumes import ReplicaVolumes
+from checkpointd.util.problem import Problem
 
 BLOCK = 4096  # bytes
 REQUEST = 128 << 10  # bytes; storage such as FUSE splits a larger read into serial requests
@@ -130,3 +132,20 @@ def test_sample_outside_finds_data_that_was_written_since_the_head_was_read(
     volumes.samples = VolumeSamples({"xvda": ()}).after(hot)  # as if those of `other` were evicted
     volumes.sample_outside(hot)
     assert [each.offset // BLOCK for each in volumes.samples.of("xvda")] == [5, 5]
+
+
+@pytest.mark.parametrize("problem", [None, Problem("volume-modified", "It was modified.")])
+def test_check_before_failover_replaces_the_next_periodic_one_unless_it_fails(problem: Problem | None) -> None:
+    disks = Mock(stall=None, **{"verify.return_value": problem, "probe.return_value": None})
+    monitor = VolumeMonitor(disks, Mock(submit=lambda job: job()))
+
+    def checks_in(second: int) -> int:
+        disks.verify.reset_mock()
+        monitor.tick(second * INTERVAL_NS)
+        monitor.on_verified(VolumesVerified(second * INTERVAL_NS, None))
+        return int(disks.verify.call_count)
+
+    assert [checks_in(0), checks_in(1)] == [1, 0]
+    assert monitor.before_failover() == problem
+    assert [checks_in(2), checks_in(3)] == ([1, 0] if problem else [0, 1])
+    assert disks.probe.call_count == 4
