@@ -18,11 +18,13 @@ from tests.support.lab.switch import CLIENT, REMOTE_NET
 from tests.support.tour.plan import step
 from tests.support.tour.site import LIMIT, Host, Site, log, until
 from tests.system.tour.installation import cluster
+from tests.system.tour.procedures import metric
 
 ADDRESS = f"{GUEST_NET}.50"
 # The values that a reader replaces. The lab's router is the gateway.
 EXAMPLES = {"xenbr0": "guests", "192.0.2.50": ADDRESS, "192.0.2.254": CLIENT, "--standby beta": "--standby b"}
 BUFFER = "/usr/lib/python3/dist-packages/checkpointd/devices/net/buffer.py"
+ACKED = "epoch_ack_seconds_count"
 HANG_TIMEOUT = 180  # s of the wall clock after which the client closes a connection that is expected to hang
 
 
@@ -132,6 +134,9 @@ def hardware_test_unbuffered(site: Site) -> None:
     site.a.run(f"grep '^def _indices' {BUFFER}; echo '_indices = lambda names: dict()' >>{BUFFER}")
     protect_test_guest(site)
     with client(site, site.b, HANG_TIMEOUT) as running:  # the switchover and the drill would only take time
+        # No reply causes a checkpoint. A failover to one that predates the connection would only reset that.
+        acked = metric(site.a, ACKED)
+        until(lambda: metric(site.a, ACKED) >= acked + 2, "a checkpoint with the client's connection")
         cut_power(site, site.a, site.b)
         assert running.finish() == 1
     assert "FAILED: The guest has lost state that the client has seen" in running.output
