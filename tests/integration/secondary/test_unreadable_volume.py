@@ -166,6 +166,7 @@ def test_readable_volume_still_objects(lab: SecondaryLab, fault: str, damaged: s
 
 def test_failed_write_at_the_start_of_the_secondary_is_repeated(lab: SecondaryLab) -> None:
     """While the record lists a replica of memory, a cluster's standby cannot claim the guest from its disks."""
+    lab.secondary.close()  # it may have just started, and would then clear the flag
     lab.secondary.records.update(INFO.uuid, lambda record: replace(record, has_replica=True))
     with patch.object(Ownership, "without_replica", side_effect=StateError("The file system is full.")) as write:
         lab.restart_secondary()
