@@ -18,7 +18,7 @@ import stat
 import struct
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
@@ -34,6 +34,7 @@ from checkpointd.native.library import PAGE_SIZE, address_of
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import punch_hole
+from checkpointd.util.parallel import parallel_map
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import BytesLike
 
@@ -54,6 +55,10 @@ class File(Protocol):
 
     def read(self, offset: int, length: int) -> bytes:
         """Read from the file. Any thread may call this. Bytes that are being written meanwhile are undefined."""
+        ...
+
+    def read_scattered(self, extents: Sequence[tuple[int, int]]) -> list[bytes | None]:
+        """Like read(), for several short extents (offset and length) in parallel. An unreadable one yields None."""
         ...
 
     def write(self, offset: int, data: BytesLike) -> None: ...
@@ -87,7 +92,7 @@ class SparseLogFile(LogFile, Protocol):
 
 
 class DirectFile:
-    """A block device or raw file. Only one thread at a time may use it, except for read()."""
+    """A block device or raw file. Only one thread at a time may use it, except for reads."""
 
     def __init__(self, path: Path, calls: PendingCalls | None = None, *, read_only: bool = False) -> None:
         """Open the file, exclusively unless `read_only`. `calls` times all I/O.
@@ -114,7 +119,7 @@ class DirectFile:
             self._lock(path)
         self._buffer = mmap.mmap(-1, 2 * STEP)  # page-aligned, as O_DIRECT requires
         self._view = memoryview(self._buffer)  # the first half is for writes, the second for reads
-        self._reading = threading.Lock()  # held during read() and close()
+        self._reading = threading.Lock()  # held during reads and close()
         self._probe = StorageProbe(self.name, Path(f"/proc/self/fd/{self._fd}"))
         self._probing = threading.Lock()  # held during probe() and close()
         try:
@@ -130,25 +135,37 @@ class DirectFile:
             raise
 
     def read(self, offset: int, length: int) -> bytes:
-        pieces, done = [], 0
         with self._reading:
-            if self._fd < 0:
-                raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-            if self._is_sparse:
-                with self._calls.timing(self.name):
-                    if sparse.is_hole(self._fd, offset, length):
-                        return bytes(length)
-            if not self._direct:  # a scrub must read the disk, not a cached copy
-                os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
-            while done < length:
-                step = min(STEP, length - done)
-                # Released here, because a traceback could otherwise keep the buffer from being closed.
-                with self._calls.timing(self.name), self._view[STEP : STEP + step] as piece:
-                    got = os.preadv(self._fd, [piece], offset + done)
-                if not got:
-                    raise OSError(errno.EIO, f"ends at byte {offset + done}")
-                pieces.append(self._buffer[STEP : STEP + got])
-                done += got
+            return self._read(offset, length, self._buffer, STEP)
+
+    def read_scattered(self, extents: Sequence[tuple[int, int]]) -> list[bytes | None]:
+        def read(extent: tuple[int, int]) -> bytes | None:
+            with suppress(OSError), mmap.mmap(-1, extent[1]) as buffer:
+                return self._read(*extent, buffer, 0)
+            return None
+
+        with self._reading:
+            return parallel_map(read, extents)
+
+    def _read(self, offset: int, length: int, buffer: mmap.mmap, start: int) -> bytes:
+        """Read through the part of `buffer` that begins at byte `start`."""
+        if self._fd < 0:
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+        if self._is_sparse:
+            with self._calls.timing(self.name):
+                if sparse.is_hole(self._fd, offset, length):
+                    return bytes(length)
+        if not self._direct:  # a scrub must read the disk, not a cached copy
+            os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
+        pieces, done = [], 0
+        while done < length:
+            # Released here, because a traceback could otherwise keep the buffer from being closed.
+            with self._calls.timing(self.name), memoryview(buffer)[start : start + length - done] as piece:
+                got = os.preadv(self._fd, [piece], offset + done)
+            if not got:
+                raise OSError(errno.EIO, f"ends at byte {offset + done}")
+            pieces.append(buffer[start : start + got])
+            done += got
         return b"".join(pieces)  # does not copy a single piece
 
     def write(self, offset: int, data: BytesLike) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from checkpointd.devices.block import io_stall
@@ -36,11 +37,9 @@ class VolumeMonitor:
         self._disks = disks
         self._jobs = jobs
         self._due_ns: int | None = 0  # None: a periodic check is pending
-        self._fence_check = threading.Event()  # set unless a check before a fence is pending
-        self._fence_check.set()
-        self._fence_result: Problem | None = None
+        self._fence_check: threading.Event | None = None  # set when it completes; None once its result is returned
         self._probed = UNKNOWN  # the last result of the probes
-        self._probes = 0  # since the volumes were opened, or were checked for a failover
+        self._probes = 0  # since the volumes were opened
 
     def tick(self, now_ns: int) -> None:
         """Start the periodic verification and probe of the open volumes, if it is due. Call on the server thread."""
@@ -82,25 +81,25 @@ class VolumeMonitor:
 
     def before_failover(self) -> Problem | None:
         """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT seconds.
+        A check that takes longer continues, and serves the next call, so that slow storage only delays a failover.
         Call it in one job at a time, and not on the disks thread.
         """
         if not self._disks.are_open:
             return None
         if stall := self._disks.stall:
             return Problem("storage-stalled", str(stall))
-        if self._fence_check.is_set():
-            self._fence_check.clear()
-            self._jobs.submit(self._verify_for_fence)
+        if self._fence_check is None:
+            self._fence_check = threading.Event()
+            self._jobs.submit(partial(self._verify_for_fence, self._fence_check))
         if not self._fence_check.wait(FENCE_TIMEOUT):
             return Problem(
                 "volume-check-timeout",
                 f"The check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s.",
                 "Check this host's storage for hanging I/O (`dmesg`, `lvs`).",
             )
-        return self._fence_result
+        self._fence_check = None
+        return self._disks.volume_problem  # of that check, or of a later periodic one
 
-    def _verify_for_fence(self) -> None:
-        self._fence_result = self._disks.verify()
-        if self._fence_result is None:  # it counts as the periodic check, which would delay the promotion
-            self._probes = 1
-        self._fence_check.set()
+    def _verify_for_fence(self, done: threading.Event) -> None:
+        self._disks.verify()
+        done.set()

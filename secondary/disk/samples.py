@@ -101,23 +101,15 @@ class VolumeSamples:
         """Wrap the samples in `disks`, which must have an entry for every disk of the guest, even an empty one."""
         self._disks = disks
 
-    def outside(self, writes: WriteSet, volumes: Mapping[str, File], heads: dict[str, bytes]) -> VolumeSamples:
+    def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeSamples:
         """Return the samples that `writes` do not overlap, and that therefore stay valid while those are applied. If a
         disk loses all of its non-zero samples, new ones are read from the first HEAD_BYTES of its volume.
-
-        Afterwards `heads` has the content of each head that was searched and has no sample. The caller applies its
-        writes to that content, or removes it. The next call then reads that head only if it has a sample.
         """
         found = {}
         for disk, samples in self._disks.items():
-            found[disk], head = _untouched(disk, samples, writes), heads.pop(disk, b"")
-            if _not_blank(found[disk]) or not _not_blank(samples):
-                continue
-            if len(head) != _head_size(volumes[disk]) or _first_and_last(head, disk, writes):
-                head = _head(volumes[disk])
-            found[disk] = _first_and_last(head, disk, writes)
-            if not found[disk]:
-                heads[disk] = head
+            left = _untouched(disk, samples, writes)
+            is_complete = _not_blank(left) or not _not_blank(samples)
+            found[disk] = left if is_complete else _read(volumes[disk], disk, writes)
         return VolumeSamples(found)
 
     def including(self, ranges: Mapping[str, Sequence[tuple[int, int]]], volumes: Mapping[str, File]) -> VolumeSamples:
@@ -163,8 +155,8 @@ class VolumeSamples:
         """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks), BEFORE_IMAGES_MAX)
         for disk in found.keys() & volumes.keys() if limit >= SAMPLES_PER_BATCH else ():
-            written = islice(_written(_candidates(writes, disk)), SAMPLES_PER_BATCH)
-            newest = [old for new in written for old in _before_images(volumes[disk], disk, new, batches)][:limit]
+            written = read_extents(volumes[disk], [*islice(_written(_candidates(writes, disk)), SAMPLES_PER_BATCH)])
+            newest = [old for new, stored in written for old in _before_images(stored, disk, new, batches)][:limit]
             found[disk] = _with_newest([each for each in found[disk] if each not in newest], newest, limit)
         return VolumeSamples(found)
 
@@ -184,7 +176,7 @@ class VolumeSamples:
             volume = volumes.get(disk)
             if volume is None:
                 continue
-            if samples and not all(_matches(volume, sample) for sample in samples):
+            if not _matches(volume, samples):
                 return volume.name
             if not _not_blank(samples) and writes is not None and _read(volume, disk, writes):
                 return volume.name
@@ -288,12 +280,10 @@ def _written(extents: Iterable[Extent]) -> Iterator[ExtentSample]:
             yield ExtentSample(first.offset, len(content), crc32(content))
 
 
-def _before_images(volume: File, disk: str, new: ExtentSample, batches: Sequence[WriteSet]) -> list[ExtentSample]:
+def _before_images(stored: bytes, disk: str, new: ExtentSample, batches: Sequence[WriteSet]) -> list[ExtentSample]:
     """Return samples of up to VERSIONS_MAX earlier contents of the extent that `new` covers, newest first. These are
-    its content on the `volume` and its content after each of the `batches`, except for the final content.
+    its `stored` content on the volume, and its content after each of the `batches`, except for the final content.
     """
-    if (stored := read_extent(volume, new.offset, new.length)) is None:
-        return []
     content, crcs = bytearray(stored), []
     for batch in batches:
         content = apply_extents(content, new.offset, batch.within(disk, new.offset, new.offset + new.length))
@@ -313,11 +303,7 @@ def _samples_in(content: bytes, start: int) -> Iterator[ExtentSample]:
 
 def _read(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
     """Return samples of the first and last non-zero sectors outside `writes` in a volume's first HEAD_BYTES."""
-    return _first_and_last(_head(volume), disk, writes)
-
-
-def _first_and_last(head: bytes, disk: str, writes: WriteSet) -> list[ExtentSample]:
-    found = _untouched(disk, _samples_in(head, 0), writes)
+    found = _untouched(disk, _samples_in(_head(volume), 0), writes)
     return found[:1] + found[1:][-1:]
 
 
@@ -348,25 +334,25 @@ def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
 
 def _head(volume: File) -> bytes:
     with suppress(OSError):  # a later read or write reports the error. At worst the disk is compared again
-        return volume.read(0, _head_size(volume))
+        return volume.read(0, min(HEAD_BYTES, volume.size) // volume.sector * volume.sector)
     return b""
 
 
-def _head_size(volume: File) -> int:
-    return min(HEAD_BYTES, volume.size) // volume.sector * volume.sector
-
-
-def _matches(volume: File, sample: ExtentSample) -> bool:
-    """Return whether a volume matches a sample. A read error counts as a match, because a failing disk may be the only
-    remaining copy of the guest.
+def _matches(volume: File, samples: Sequence[ExtentSample]) -> bool:
+    """Return whether a volume matches all samples. A read error counts as a match, because a failing disk may be the
+    only remaining copy of the guest.
     """
-    content = read_extent(volume, sample.offset, sample.length)
-    return content is None or crc32(content) == sample.crc
+    return all(crc32(content) == sample.crc for sample, content in read_extents(volume, samples))
 
 
-def read_extent(volume: File, offset: int, length: int) -> bytes | None:
-    """Read `length` bytes at `offset`, which need not be aligned to sectors. Return None if they are unreadable."""
-    skip = offset % volume.sector
-    with suppress(OSError):
-        return volume.read(offset - skip, -(-(skip + length) // volume.sector) * volume.sector)[skip : skip + length]
-    return None
+def read_extents(volume: File, samples: Sequence[ExtentSample]) -> list[tuple[ExtentSample, bytes]]:
+    """Read the extents of `samples` in parallel, and return each sample with the present content of its extent.
+    Unreadable ones are omitted. The extents need not be aligned to the volume's sectors.
+    """
+    sector = volume.sector
+    aligned = [(at - at % sector, -(-(at % sector + length) // sector) * sector) for at, length, _ in samples]
+    return [
+        (sample, content[sample.offset % sector :][: sample.length])
+        for sample, content in zip(samples, volume.read_scattered(aligned), strict=True)
+        if content is not None
+    ]

@@ -14,7 +14,7 @@ from checkpointd.devices.block.tracking.write_evidence import RecentWrite
 from checkpointd.devices.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.journal import Journal
-from checkpointd.secondary.disk.samples import VolumeSamples, read_extent
+from checkpointd.secondary.disk.samples import VolumeSamples, read_extents
 from checkpointd.util.errors import StateError
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
@@ -83,11 +83,10 @@ def recent_writes(journal: StoredDiskState, disk: str, volume: Path) -> tuple[Re
     """
     found = []
     with closing(DirectFile(volume, read_only=True)) as file:
-        for offset, length, before in journal.before_images.of(disk):
-            if (content := read_extent(file, offset, length)) is not None:
-                unapplied = journal.unapplied.within(disk, offset, offset + length)
-                after = crc32(apply_extents(bytearray(content), offset, unapplied))
-                found.append(RecentWrite(offset, length, before, after))
+        for (offset, length, before), content in read_extents(file, journal.before_images.of(disk)):
+            unapplied = journal.unapplied.within(disk, offset, offset + length)
+            after = crc32(apply_extents(bytearray(content), offset, unapplied))
+            found.append(RecentWrite(offset, length, before, after))
     # A block that has already returned to an earlier content, such as an allocation bitmap, may do so again.
     alternating = {each.offset for each in found if each.before == each.after}
     return tuple(each for each in found if each.offset not in alternating)

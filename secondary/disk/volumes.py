@@ -31,25 +31,21 @@ class ReplicaVolumes:
         self.snapshot: DiskSnapshot | None = None  # the last one that was taken
         self._wrote = wrote
         self.applied = AppliedRanges()  # of the batches since the volumes became consistent
-        self._heads: dict[str, bytes] = {}  # see VolumeSamples.outside()
 
     def sample_outside(self, replayed: WriteSet) -> None:
         """Choose new `samples` of the volumes that do not overlap `replayed`, the writes that a replay of the journal
         would repeat. These samples stay valid even if a crash interrupts those writes.
         """
-        kept = self.samples.outside(replayed, self.files, self._heads)
-        self.samples = kept.including(self.applied.outside(replayed), self.files)
+        self.samples = self.samples.outside(replayed, self.files).including(self.applied.outside(replayed), self.files)
 
     def reset_history(self) -> None:
         """Discard the before-images and the list of recently written ranges, from which new samples are chosen. Call
         this before the volumes are resized or resynced.
         """
         self.applied, self.before_images = AppliedRanges(), VolumeSamples(dict.fromkeys(self.files, ()))
-        self._heads = {}
 
     def write(self, writes: WriteSet) -> None:
         """Write to the volumes, sync them, and update `samples`. Raises DiskFailedError."""
-        heads, self._heads = self._heads, {}  # their content is unknown after an error
         if self.snapshot:
             self.snapshot.preserve(writes)
         for disk, file in self.files.items():
@@ -66,7 +62,6 @@ class ReplicaVolumes:
                     self._wrote(len(runs.offsets), len(runs.data))
         self.sync()
         self.samples = self.samples.after(writes)
-        self._heads = {disk: bytes(writes.overlaid(disk, head)) for disk, head in heads.items() if head}
 
     def sync(self) -> None:
         """Flush the volumes to stable storage. Raises DiskFailedError."""

@@ -56,6 +56,7 @@ BLOCKED_AFTER = NO_REPLY  # s without service, after which the operator runs `st
 PROTECT_LIMIT = 90.0  # s until a third host has replaced an unfit one, or a repaired cluster is healthy
 COMMAND_LIMIT = 40.0  # s; `failover --force` waits until the owner's heartbeat has expired
 POLL = 4.0  # s between two `status` commands, each of which costs as much CPU time as a second of the cluster
+DISK = "--disk", "64MiB", "--disk-data", "24MiB"  # so that the replica has as many samples as a real one
 FLAP = 3.0  # s for which a flapping carrier is lost, and then back
 
 
@@ -257,7 +258,8 @@ class Round:
     def __init__(self, cluster: Cluster, result: Result, log: Callable[[str], object]) -> None:
         self._cluster, self._result, self._plan, self._log = cluster, result, result.plan, log
         self._hosts = {host.name: host for host in cluster.hosts}
-        self._guest = cluster.add_guest(self._hosts[OWNER], "--standby", STANDBY, "--mode", self._plan.mode)
+        options = "--standby", STANDBY, "--mode", self._plan.mode
+        self._guest = cluster.add_guest(self._hosts[OWNER], *options, disk=DISK)
         self._names = {host["id"]: host["name"] for host in cluster.hosts[0].cluster_status()["hosts"]}
         self._views: dict[str, dict[str, Any]] = {}  # the guest in the last `status` of each host
         self._powered_off: str | None = None

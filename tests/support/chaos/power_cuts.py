@@ -18,7 +18,7 @@ import errno
 import os
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -62,6 +62,9 @@ class MemoryFile:
 
     def read(self, offset: int, length: int) -> bytes:
         return bytes(self._content[offset : offset + length])
+
+    def read_scattered(self, extents: Sequence[tuple[int, int]]) -> list[bytes | None]:
+        return [self.read(*extent) for extent in extents]
 
     def write(self, offset: int, data: BytesLike) -> None:
         self._content[offset : offset + len(data)] = data
@@ -155,7 +158,7 @@ class LoggedFile:
 
     def __init__(self, name: str, file: File, log: Log) -> None:
         self.name, self.size, self.sector = name, file.size, SECTOR
-        self.read, self.close = file.read, file.close
+        self.read, self.read_scattered, self.close = file.read, file.read_scattered, file.close
         self._file, self._log = file, log
         # What the next sync covers: the last write, or the writes of an earlier process.
         self._kind = {JOURNAL: "left", UNDO: "undo", OVERLAY: OVERLAY, SPOOL: SPOOL}.get(name, "volume")

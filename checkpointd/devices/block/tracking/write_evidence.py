@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.util.fs import open_fd
+from checkpointd.util.parallel import parallel_map
 from checkpointd.util.proc import machine_boot
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
@@ -115,8 +116,8 @@ def after_error(error: OSError) -> VolumeEvidence:
 
 
 def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
-    """Read extents (offset and length, in bytes) of a volume, and return their checksums. An extent is cut at the end
-    of the volume. Raises OSError.
+    """Read extents (offset and length, in bytes) of a volume in parallel, and return their checksums. An extent is cut
+    at the end of the volume. Raises OSError.
     """
     try:
         fd = os.open(volume, os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)  # a guest's writes bypass the page cache
@@ -124,17 +125,17 @@ def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSampl
         if error.errno != errno.EINVAL:
             raise
         fd = os.open(volume, os.O_RDONLY | os.O_CLOEXEC)  # a file system without direct I/O
-    samples = []
     try:
-        for offset, length in extents:
-            skip = offset % SAMPLE_BYTES
-            with mmap.mmap(-1, -(-(skip + length) // SAMPLE_BYTES) * SAMPLE_BYTES) as buffer:
-                content = buffer[skip : min(skip + length, os.preadv(fd, [buffer], offset - skip))]
-            if content:
-                samples.append(ExtentSample(offset, len(content), zlib.crc32(content)))
+        return [each for each in parallel_map(lambda extent: _read_sample(fd, *extent), extents) if each.length]
     finally:
         os.close(fd)
-    return samples
+
+
+def _read_sample(fd: int, offset: int, length: int) -> ExtentSample:
+    skip = offset % SAMPLE_BYTES
+    with mmap.mmap(-1, -(-(skip + length) // SAMPLE_BYTES) * SAMPLE_BYTES) as buffer:
+        content = buffer[skip : min(skip + length, os.preadv(fd, [buffer], offset - skip))]
+    return ExtentSample(offset, len(content), zlib.crc32(content))
 
 
 def matches(volume: Path, samples: Iterable[ExtentSample]) -> bool:
@@ -205,11 +206,12 @@ def _content_crc(volume: Path) -> int:
     with volume.open("rb") as file:
         blocks = file.seek(0, os.SEEK_END) // SAMPLE_BYTES
     spread = ((blocks * n // CONTENT_SAMPLES * SAMPLE_BYTES, SAMPLE_BYTES) for n in range(CONTENT_SAMPLES))
-    crc = zlib.crc32(blocks.to_bytes(8))  # a block device may have been extended over other data
-    for extent in ((0, CONTENT_HEAD), *spread):
+
+    def read(extent: tuple[int, int]) -> bytes:
         for _ in range(2):  # an extent that is left out after a transient error would count as changed
             with suppress(OSError):  # a resync may repair the sector
-                for each in sample(volume, [extent]):
-                    crc = zlib.crc32(each.crc.to_bytes(4), crc)
-                break
-    return crc
+                return b"".join(each.crc.to_bytes(4) for each in sample(volume, [extent]))
+        return b""
+
+    size = blocks.to_bytes(8)  # a block device may have been extended over other data
+    return zlib.crc32(size + b"".join(parallel_map(read, ((0, CONTENT_HEAD), *spread))))

@@ -277,7 +277,7 @@ def test_write_ahead_makes_epochs_durable_without_a_volume(
     store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as hung:
-        for call in ("read", "write", "sync"):
+        for call in ("read", "read_scattered", "write", "sync"):
             hung.setattr(files["xvda"], call, Mock(side_effect=AssertionError))
         for number in (2, 3):
             commit(store, number, write(number * SECTOR))
@@ -466,6 +466,7 @@ def test_unreadable_volume_is_not_a_mismatch(
         store.commit(EpochId(1, number))
         store.sync()
     monkeypatch.setattr(files["xvda"], "read", Mock(side_effect=OSError(errno.EIO, "it is broken")))
+    monkeypatch.setattr(files["xvda"], "read_scattered", lambda extents: [None] * len(extents))
     assert reopened(files).synced == (1, 3)
 
 

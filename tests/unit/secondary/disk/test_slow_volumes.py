@@ -1,0 +1,88 @@
+"""A slow volume delays a failover or a boot by a few reads, not by one for each sample, and never prevents it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.devices.block.tracking.write_evidence import ExtentSample
+from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.secondary.disk import DirectFile, monitor
+from checkpointd.secondary.disk.samples import SAMPLES_PER_DISK, VolumeSamples
+from checkpointd.util.problem import Problem
+from tests.support.harness.processes import TIMEOUT
+
+BLOCK = 4096  # bytes
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Iterator[DirectFile]:
+    (tmp_path / "xvda").write_bytes(os.urandom(SAMPLES_PER_DISK * BLOCK))
+    with closing(DirectFile(tmp_path / "xvda")) as file:
+        yield file
+
+
+@pytest.fixture
+def samples(volume: DirectFile) -> list[ExtentSample]:
+    return write_evidence.sample(Path(volume.name), ((at, BLOCK) for at in range(0, volume.size, BLOCK)))
+
+
+def before_each_read(monkeypatch: pytest.MonkeyPatch, action: Callable[[int], object]) -> None:
+    """Call `action` with the offset of each read."""
+    preadv = os.preadv
+
+    def read(fd: int, buffers: Any, offset: int) -> int:
+        action(offset)
+        return preadv(fd, buffers, offset)
+
+    monkeypatch.setattr(os, "preadv", read)
+
+
+def test_all_samples_of_a_volume_are_read_at_the_same_time(
+    volume: DirectFile, samples: list[ExtentSample], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    together = threading.Barrier(SAMPLES_PER_DISK, timeout=TIMEOUT)
+    before_each_read(monkeypatch, lambda _: together.wait())
+    assert not VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet())
+    assert write_evidence.matches(Path(volume.name), samples)
+
+
+@pytest.mark.parametrize("modified", [None, 0, SAMPLES_PER_DISK - 1])
+def test_unreadable_sample_is_no_mismatch_and_hides_none(
+    volume: DirectFile, samples: list[ExtentSample], monkeypatch: pytest.MonkeyPatch, modified: int | None
+) -> None:
+    def fail_one(offset: int) -> None:
+        if offset == BLOCK:
+            raise OSError(errno.EIO, "it is broken")
+
+    if modified is not None:
+        volume.write(modified * BLOCK, os.urandom(BLOCK))
+    before_each_read(monkeypatch, fail_one)
+    found = VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet())
+    assert found == ("" if modified is None else volume.name)
+
+
+@pytest.mark.parametrize("problem", [None, Problem("volume-modified", "It was modified.")])
+def test_check_that_outlasts_its_timeout_serves_the_next_attempt_only(
+    monkeypatch: pytest.MonkeyPatch, problem: Problem | None
+) -> None:
+    monkeypatch.setattr(monitor, "FENCE_TIMEOUT", 0)
+    jobs: list[Callable[[], object]] = []
+    checks = monitor.VolumeMonitor(Mock(stall=None, volume_problem=problem), Mock(submit=jobs.append))
+    for _ in range(2):
+        for _ in range(3):
+            timeout = checks.before_failover()
+            assert timeout
+            assert timeout.code == "volume-check-timeout"
+        jobs.pop()()
+        assert not jobs
+        assert checks.before_failover() == problem
