@@ -100,6 +100,16 @@ class StartQuery:
     rebooted: bool  # the result of proves_reboot()
 
 
+@dataclass(slots=True)
+class StartCheck:
+    """A probe of a guest's volumes for a START_REQUEST."""
+
+    query: StartQuery
+    thread: JobThread
+    deadline_ns: int  # after which the volumes count as hung
+    is_hung: bool = False  # the query was answered without them
+
+
 @dataclass(frozen=True, slots=True)
 class VolumesProbed:
     """A guest's volumes on this host have been probed, so the START_REQUEST of its other host can be answered."""
@@ -153,7 +163,7 @@ class SecondaryService:
         self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses, self.retentions.sizes)
         self._agent = AgentContact(clock)
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
-        self._start_checks: list[tuple[str, JobThread, int]] = []  # each with its guest's UUID and its start time
+        self._start_checks: list[StartCheck] = []
         self._preflight = JobThread("preflight")
         self._stopping = False
         self._stop_requested_ns = 0
@@ -390,13 +400,23 @@ class SecondaryService:
             self._answer_start(query, ())
             return
         disks = driver.replica_facts(request.domain).disks if driver else None
-        self._start_checks = [each for each in self._start_checks if each[1].running]
-        ages_ns = [self._clock() - since_ns for guest, _, since_ns in self._start_checks if guest == uuid]
-        if (disks and disks.stall) or max(ages_ns, default=0) >= io_stall.LIMIT * 1e9:
+        self._expire_start_checks()
+        running = [each for each in self._start_checks if each.query.request.uuid == uuid]
+        if (disks and disks.stall) or any(each.is_hung for each in running):
             self._answer_start(query, None)
-        elif len(ages_ns) < MAX_START_CHECKS:
-            self._start_checks.append((uuid, call := JobThread("start-check"), self._clock()))
-            call.start(partial(self._probe_volumes, query, disks))
+        elif len(running) < MAX_START_CHECKS:
+            check = StartCheck(query, JobThread("start-check"), self._clock() + int(io_stall.LIMIT * 1e9))
+            self._start_checks.append(check)
+            check.thread.start(partial(self._probe_volumes, query, disks))
+
+    def _expire_start_checks(self) -> None:
+        """Answer each query whose probe is overdue. Otherwise slow volumes would make each retry time out too."""
+        self._start_checks = [each for each in self._start_checks if each.thread.running]
+        for check in self._start_checks:
+            if not check.is_hung and self._clock() >= check.deadline_ns:
+                check.is_hung = True
+                with self._guests.isolating(check.query.request.uuid):
+                    self._answer_start(check.query, None)
 
     def _answer_start(self, query: StartQuery, volumes: Sequence[VolumeProbe] | None) -> None:
         """Reply to a start gate. `volumes` None: they cannot be read, because their storage hangs."""
@@ -559,6 +579,7 @@ class SecondaryService:
         for uuid, (peer, hello) in list(self._unanswered.items()):
             with self._guests.isolating(uuid):
                 self._on_hello(peer, hello)
+        self._expire_start_checks()
         self._guests.tick()
         self._drills.tick()
         self._learners.tick()

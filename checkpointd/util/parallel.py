@@ -15,11 +15,11 @@ from typing import Final, TypeVar
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-CALLS_MAX: Final = 32  # at a time; the queue depth of a SATA disk
+DEPTH_MAX: Final = 32  # calls at a time; the queue depth of a SATA disk
 
 
-def parallel_map(call: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
-    """Return the result of `call` for each item, in the items' order. Up to CALLS_MAX calls run at a time, on the
+def parallel_map(call: Callable[[Item], Result], items: Iterable[Item], depth: int = DEPTH_MAX) -> list[Result]:
+    """Return the result of `call` for each item, in the items' order. Up to `depth` calls run at a time, on the
     caller's thread and on temporary ones. Threads are added only while items wait, so fast calls need few.
 
     If a call raises an exception, no further call begins, and it is raised once the running calls have returned.
@@ -40,14 +40,17 @@ def parallel_map(call: Callable[[Item], Result], items: Iterable[Item]) -> list[
                 errors.append(error)
 
     threads: list[threading.Thread] = []
-    with suppress(RuntimeError):  # no further thread can be created
-        while len(waiting) > 1 and len(threads) < CALLS_MAX - 1 and not errors:
-            thread = threading.Thread(target=work, name="parallel-map", daemon=True)
-            thread.start()
-            threads.append(thread)
-    work()
-    for thread in threads:
-        thread.join()
+    try:
+        with suppress(RuntimeError):  # no further thread can be created
+            while len(waiting) > 1 and len(threads) < depth - 1 and not errors:
+                thread = threading.Thread(target=work, name="parallel-map", daemon=True)
+                thread.start()
+                threads.append(thread)
+        work()
+    finally:
+        waiting.clear()  # after a KeyboardInterrupt
+        for thread in threads:
+            thread.join()
     if errors:
         raise errors[0]
     return [results[index] for index in range(len(results))]

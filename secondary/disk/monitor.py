@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
+import time
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from checkpointd.devices.block import io_stall
@@ -15,8 +15,12 @@ from checkpointd.util.problem import Problem
 
 INTERVAL_NS: Final = 1_000_000_000  # between two probes; see io_stall.WAITING
 PROBES_PER_CHECK: Final = 2  # a check reads up to 24 samples of each disk
+# Samples that the periodic check reads at a time. A failover may wait for that check, and an ack for these reads if
+# the journal shares the volume's disk.
+PERIODIC_DEPTH: Final = 3
 # s; the check before a fence waits for the batch in progress. After this time the attempt fails, and is repeated.
 FENCE_TIMEOUT: Final = 5.0
+RETRY_WINDOW: Final = 15.0  # s after that timeout in which a call counts as its retry; exceeds RESUME_RETRY_NS
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +41,9 @@ class VolumeMonitor:
         self._disks = disks
         self._jobs = jobs
         self._due_ns: int | None = 0  # None: a periodic check is pending
-        self._fence_check: threading.Event | None = None  # set when it completes; None once its result is returned
+        self._fence_check = threading.Event()  # set unless a check before a fence is pending
+        self._fence_check.set()
+        self._retry_until = 0.0  # s, by time.monotonic(); until then, the result of that check may still be returned
         self._probed = UNKNOWN  # the last result of the probes
         self._probes = 0  # since the volumes were opened
 
@@ -67,7 +73,7 @@ class VolumeMonitor:
         return self._disks.are_open and self._probed.ok and not io_stall.is_waiting(self._disks.calls.oldest())
 
     def _check(self, started_ns: int) -> VolumesVerified:
-        problem = None if self._probes % PROBES_PER_CHECK else self._disks.verify()
+        problem = None if self._probes % PROBES_PER_CHECK else self._disks.verify(PERIODIC_DEPTH)
         self._probes += 1
         try:
             self._probed = Evidence.of(self._disks.probe())
@@ -81,25 +87,26 @@ class VolumeMonitor:
 
     def before_failover(self) -> Problem | None:
         """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT seconds.
-        A check that takes longer continues, and serves the next call, so that slow storage only delays a failover.
+        A check that takes longer continues, and serves the retry, so that slow storage only delays a failover.
         Call it in one job at a time, and not on the disks thread.
         """
         if not self._disks.are_open:
             return None
         if stall := self._disks.stall:
             return Problem("storage-stalled", str(stall))
-        if self._fence_check is None:
-            self._fence_check = threading.Event()
-            self._jobs.submit(partial(self._verify_for_fence, self._fence_check))
+        if self._fence_check.is_set() and time.monotonic() >= self._retry_until:
+            self._fence_check.clear()
+            self._jobs.submit(self._verify_for_fence)
         if not self._fence_check.wait(FENCE_TIMEOUT):
+            self._retry_until = time.monotonic() + RETRY_WINDOW
             return Problem(
                 "volume-check-timeout",
                 f"The check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s.",
                 "Check this host's storage for hanging I/O (`dmesg`, `lvs`).",
             )
-        self._fence_check = None
+        self._retry_until = 0.0
         return self._disks.volume_problem  # of that check, or of a later periodic one
 
-    def _verify_for_fence(self, done: threading.Event) -> None:
+    def _verify_for_fence(self) -> None:
         self._disks.verify()
-        done.set()
+        self._fence_check.set()

@@ -54,6 +54,7 @@ from checkpointd.secondary.disk.files import (
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER
+from checkpointd.secondary.disk.samples import SAMPLES_PER_DISK
 from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.disk.stored_state import StoredDiskState, scan_journal
 from checkpointd.secondary.receive.budget import Budget, Reservation
@@ -225,9 +226,9 @@ class GuestDisks:
                 reason,
             )
 
-    def verify(self) -> Problem | None:
+    def verify(self, depth: int = SAMPLES_PER_DISK) -> Problem | None:
         """Check that the open volumes are still the replica: not removed, replaced, shrunk or overwritten by another
-        program. Stores the result in `volume_problem`. Blocks while the storage does.
+        program. Reads `depth` samples at a time, and blocks while the storage does. Sets `volume_problem`.
         """
         store, volumes = self._store, self._volumes
         if store is None:
@@ -247,7 +248,7 @@ class GuestDisks:
 
         moved = {volume.name: found for volume in volumes.values() if not (found := volume.is_at_path())}
         try:
-            problem = store.verify(inspect)
+            problem = store.verify(inspect, depth)
         except (DiskError, OSError) as error:
             problem = store.mismatch or Problem(
                 "volume-check-failed",

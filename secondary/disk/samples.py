@@ -166,17 +166,18 @@ class VolumeSamples:
             {disk: _not_blank(kept) or _read(volumes[disk], disk, WriteSet()) for disk, kept in self._disks.items()}
         )
 
-    def find_mismatch(self, volumes: Mapping[str, File], writes: WriteSet | None) -> str:
+    def find_mismatch(self, volumes: Mapping[str, File], writes: WriteSet | None, depth: int = SAMPLES_PER_DISK) -> str:
         """Return the name of the first volume that does not match its samples, or "" if all match.
 
         A disk without samples must have only zeros in its first HEAD_BYTES, except under `writes`, which may or may not
-        have been applied. If `writes` is None, as during a resync, that check is skipped.
+        have been applied. If `writes` is None, as during a resync, that check is skipped. Up to `depth` samples are
+        read at a time.
         """
         for disk, samples in self._disks.items():
             volume = volumes.get(disk)
             if volume is None:
                 continue
-            if not _matches(volume, samples):
+            if not all(_matches(volume, samples[at : at + depth]) for at in range(0, len(samples), depth)):
                 return volume.name
             if not _not_blank(samples) and writes is not None and _read(volume, disk, writes):
                 return volume.name

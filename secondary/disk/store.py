@@ -35,7 +35,7 @@ from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, TooLar
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER, Resync
-from checkpointd.secondary.disk.samples import BEFORE_IMAGES_MAX, VolumeSamples
+from checkpointd.secondary.disk.samples import BEFORE_IMAGES_MAX, SAMPLES_PER_DISK, VolumeSamples
 from checkpointd.secondary.disk.snapshot import DiskSnapshot
 from checkpointd.secondary.disk.spool import Spool, SpoolLog
 from checkpointd.secondary.disk.stored_state import (
@@ -514,17 +514,17 @@ class DiskStore:
                 with self._resync_step() as resync:
                     resync.begin(None)  # the resume point does not cover the added regions
 
-    def verify(self, inspect: Callable[[], Problem | None]) -> Problem | None:
+    def verify(self, inspect: Callable[[], Problem | None], depth: int = SAMPLES_PER_DISK) -> Problem | None:
         """Check that no other program has shrunk or overwritten a volume. Return the problem, if any, and invalidate
         the replica then. `inspect` is called first, while no I/O is in progress. It updates the sizes of the volumes,
-        and returns any problem that it finds. Raises DiskFailedError.
+        and returns any problem that it finds. `depth` samples are read at a time. Raises DiskFailedError.
         """
         with self._files:
             if self._closed or self._error:
                 return None if self._closed else self.mismatch
             problem = inspect() or check_sizes(self.sizes, self._volumes.files)
             if not problem and self.state is DiskState.CONSISTENT and not self._is_applying:
-                problem = overwritten(self._volumes.samples.find_mismatch(self._volumes.files, WriteSet()))
+                problem = overwritten(self._volumes.samples.find_mismatch(self._volumes.files, WriteSet(), depth))
             if problem:
                 self._invalidate(problem)
             return problem

@@ -20,7 +20,7 @@ from checkpointd.ha import containment
 from checkpointd.ha.ownership import Copy, Lineage, Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.errors import StateError
 from checkpointd.wire import messages as m
 from checkpointd.wire import one_shot_client
 from checkpointd.wire.sockets import Endpoint
@@ -100,13 +100,9 @@ def unreadable(lab: SecondaryLab, fault: str) -> Iterator[None]:
         with patch.object(os, "preadv", failing):
             yield
     else:
-        with hanging(OverwriteCheck, "probe_for_boot") as probed:
-            with connect(lab) as connection, pytest.raises(CheckpointdError):
-                connection.request(REQUEST, m.StartReply, 0.2)
-            until(probed.is_set, "the probe")
-            with patch.object(io_stall, "LIMIT", 0):
-                yield
-        until(lambda: not any(each[1].running for each in lab.secondary.service._start_checks), "the end of the probe")
+        with hanging(OverwriteCheck, "probe_for_boot"), patch.object(io_stall, "LIMIT", 0):
+            yield  # even the first request is answered
+        until(lambda: not lab.secondary.service._start_checks, "the end of the probes")
 
 
 def absent(function: Any, volume: Path) -> Any:

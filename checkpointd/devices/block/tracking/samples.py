@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.write_evidence import SAMPLE_BYTES, ExtentSample
+from checkpointd.util.parallel import DEPTH_MAX
 
 SAMPLES_MAX: Final = 48  # of one disk; all are read in each era, which takes a hard disk half a second
 NEW_MAX: Final = SAMPLES_MAX // 2  # in one era, so that a busy working set does not displace the older ones
@@ -54,15 +55,18 @@ class RecentWrites:
 
 
 def renewed(volume: Path, old: DatedSamples, written: Mapping[int, int]) -> DatedSamples:
-    """Sample the `written` blocks (era by offset), and add the `old` samples that still match. Raises OSError."""
-    new = write_evidence.sample(volume, ((offset, SAMPLE_BYTES) for offset in written))
+    """Sample the `written` blocks (era by offset), and add the `old` samples that still match. The guest is running, so
+    the blocks are read one at a time. Raises OSError.
+    """
+    new = write_evidence.sample(volume, ((offset, SAMPLE_BYTES) for offset in written), depth=1)
     dated = {each: written[each.offset] for each in new if each.crc != _ZEROS}  # an older volume has zeros too
-    return dict(islice({**dated, **matching(volume, old)}.items(), SAMPLES_MAX))  # unchanged content keeps its era
+    unchanged = matching(volume, old, depth=1)
+    return dict(islice({**dated, **unchanged}.items(), SAMPLES_MAX))  # unchanged content keeps its era
 
 
-def matching(volume: Path, samples: DatedSamples) -> DatedSamples:
-    """Read the sampled blocks of a volume, and return the samples whose checksums still match. Raises OSError."""
-    found = write_evidence.sample(volume, (each[:2] for each in samples))
+def matching(volume: Path, samples: DatedSamples, depth: int = DEPTH_MAX) -> DatedSamples:
+    """Read the sampled blocks of a volume, `depth` at a time, and return the samples that match. Raises OSError."""
+    found = write_evidence.sample(volume, (each[:2] for each in samples), depth)
     return {each: samples[each] for each in found if each in samples}
 
 

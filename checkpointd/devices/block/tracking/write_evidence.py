@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.util.fs import open_fd
-from checkpointd.util.parallel import parallel_map
+from checkpointd.util.parallel import DEPTH_MAX, parallel_map
 from checkpointd.util.proc import machine_boot
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
@@ -115,9 +115,9 @@ def after_error(error: OSError) -> VolumeEvidence:
     return NO_EVIDENCE if isinstance(error, FileNotFoundError) else NO_EVIDENCE._replace(error=str(error.strerror))
 
 
-def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
-    """Read extents (offset and length, in bytes) of a volume in parallel, and return their checksums. An extent is cut
-    at the end of the volume. Raises OSError.
+def sample(volume: Path, extents: Iterable[tuple[int, int]], depth: int = DEPTH_MAX) -> list[ExtentSample]:
+    """Read extents (offset and length, in bytes) of a volume, `depth` at a time, and return their checksums. An extent
+    is cut at the end of the volume. Raises OSError.
     """
     try:
         fd = os.open(volume, os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)  # a guest's writes bypass the page cache
@@ -126,9 +126,10 @@ def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSampl
             raise
         fd = os.open(volume, os.O_RDONLY | os.O_CLOEXEC)  # a file system without direct I/O
     try:
-        return [each for each in parallel_map(lambda extent: _read_sample(fd, *extent), extents) if each.length]
+        samples = parallel_map(lambda extent: _read_sample(fd, *extent), extents, depth)
     finally:
         os.close(fd)
+    return [each for each in samples if each.length]
 
 
 def _read_sample(fd: int, offset: int, length: int) -> ExtentSample:

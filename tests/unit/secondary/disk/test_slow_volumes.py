@@ -13,9 +13,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.devices.block.tracking.samples import renewed
 from checkpointd.devices.block.tracking.write_evidence import ExtentSample
 from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.ha import start_gate
 from checkpointd.secondary.disk import DirectFile, monitor
 from checkpointd.secondary.disk.samples import SAMPLES_PER_DISK, VolumeSamples
 from checkpointd.util.problem import Problem
@@ -56,6 +59,20 @@ def test_all_samples_of_a_volume_are_read_at_the_same_time(
     assert write_evidence.matches(Path(volume.name), samples)
 
 
+def test_periodic_reads_leave_room_for_other_io(
+    volume: DirectFile, samples: list[ExtentSample], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disks = Mock(**{"probe.return_value": None})
+    monitor.VolumeMonitor(disks, Mock(submit=lambda job: job())).tick(0)
+    monkeypatch.setattr(volume, "read_scattered", reads := Mock(wraps=volume.read_scattered))
+    assert not VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet(), *disks.verify.call_args[0])
+    depths = [len(call.args[0]) for call in reads.call_args_list]
+    assert (max(depths), sum(depths)) == (monitor.PERIODIC_DEPTH, SAMPLES_PER_DISK)
+
+    monkeypatch.setattr(threading, "Thread", Mock(side_effect=AssertionError))
+    assert len(renewed(Path(volume.name), dict.fromkeys(samples, 1), {0: 2, BLOCK: 2})) == SAMPLES_PER_DISK
+
+
 @pytest.mark.parametrize("modified", [None, 0, SAMPLES_PER_DISK - 1])
 def test_unreadable_sample_is_no_mismatch_and_hides_none(
     volume: DirectFile, samples: list[ExtentSample], monkeypatch: pytest.MonkeyPatch, modified: int | None
@@ -76,6 +93,7 @@ def test_check_that_outlasts_its_timeout_serves_the_next_attempt_only(
     monkeypatch: pytest.MonkeyPatch, problem: Problem | None
 ) -> None:
     monkeypatch.setattr(monitor, "FENCE_TIMEOUT", 0)
+    monkeypatch.setattr(monitor, "time", Mock(**{"monotonic.return_value": 1.0}))
     jobs: list[Callable[[], object]] = []
     checks = monitor.VolumeMonitor(Mock(stall=None, volume_problem=problem), Mock(submit=jobs.append))
     for _ in range(2):
@@ -86,3 +104,17 @@ def test_check_that_outlasts_its_timeout_serves_the_next_attempt_only(
         jobs.pop()()
         assert not jobs
         assert checks.before_failover() == problem
+
+
+def test_late_result_does_not_serve_a_later_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitor, "FENCE_TIMEOUT", 0)
+    monkeypatch.setattr(monitor, "RETRY_WINDOW", 0)
+    jobs: list[Callable[[], object]] = []
+    checks = monitor.VolumeMonitor(Mock(stall=None, volume_problem=None), Mock(submit=jobs.append))
+    for _ in range(2):
+        assert checks.before_failover()
+        jobs.pop()()
+
+
+def test_start_gate_waits_until_the_secondary_has_given_up_its_volumes() -> None:
+    assert start_gate.REPLY_TIMEOUT > io_stall.LIMIT
