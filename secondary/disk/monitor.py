@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,7 +20,7 @@ PROBES_PER_CHECK: Final = 2  # a check reads up to 24 samples of each disk
 PERIODIC_DEPTH: Final = 3
 # s; the check before a fence waits for the batch in progress. After this time the attempt fails, and is repeated.
 FENCE_TIMEOUT: Final = 5.0
-RETRY_WINDOW: Final = 15.0  # s after that timeout in which a call counts as its retry; exceeds RESUME_RETRY_NS
+RETRY_WINDOW_NS: Final = 15_000_000_000  # after that timeout, a call counts as its retry; exceeds RESUME_RETRY_NS
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,14 +36,15 @@ class VolumeMonitor:
     check also probes the volumes, because an idle guest causes no I/O.
     """
 
-    def __init__(self, disks: GuestDisks, jobs: JobQueue[VolumesVerified]) -> None:
-        """Create the monitor of `disks`. `jobs` is the queue of the guest's disks thread."""
+    def __init__(self, disks: GuestDisks, jobs: JobQueue[VolumesVerified], clock: Callable[[], int]) -> None:
+        """Create the monitor of `disks`. `jobs` is the queue of the guest's disks thread. `clock` returns ns."""
         self._disks = disks
         self._jobs = jobs
+        self._clock = clock
         self._due_ns: int | None = 0  # None: a periodic check is pending
         self._fence_check = threading.Event()  # set unless a check before a fence is pending
         self._fence_check.set()
-        self._retry_until = 0.0  # s, by time.monotonic(); until then, the result of that check may still be returned
+        self._retry_until_ns = 0  # until then, the result of that check may still be returned
         self._probed = UNKNOWN  # the last result of the probes
         self._probes = 0  # since the volumes were opened
 
@@ -94,17 +95,17 @@ class VolumeMonitor:
             return None
         if stall := self._disks.stall:
             return Problem("storage-stalled", str(stall))
-        if self._fence_check.is_set() and time.monotonic() >= self._retry_until:
+        if self._fence_check.is_set() and self._clock() >= self._retry_until_ns:
             self._fence_check.clear()
             self._jobs.submit(self._verify_for_fence)
         if not self._fence_check.wait(FENCE_TIMEOUT):
-            self._retry_until = time.monotonic() + RETRY_WINDOW
+            self._retry_until_ns = self._clock() + RETRY_WINDOW_NS
             return Problem(
                 "volume-check-timeout",
                 f"The check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s.",
                 "Check this host's storage for hanging I/O (`dmesg`, `lvs`).",
             )
-        self._retry_until = 0.0
+        self._retry_until_ns = 0
         return self._disks.volume_problem  # of that check, or of a later periodic one
 
     def _verify_for_fence(self) -> None:

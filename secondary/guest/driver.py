@@ -124,7 +124,7 @@ class GuestDriver:
         self._monitor = FailoverMonitor(uuid, host, self._fencer, worker, jobs)
         self._receiver = EpochReceiver(self.machine, worker, jobs, self._connections, metrics)
         self._flusher = DiskFlusher(worker.disks, self._jobs.disks)
-        self._volume_monitor = VolumeMonitor(worker.disks, self._jobs.disks)
+        self._volume_monitor = VolumeMonitor(worker.disks, self._jobs.disks, clock)
         self.quiescer = VolumeQuiescer(worker.disks, self._jobs.disks, clock)
         self._failover = FailoverDriver(
             host, self.machine, self._liveness, self._fencer, worker, self._volume_monitor, jobs=jobs

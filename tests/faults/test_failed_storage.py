@@ -49,11 +49,11 @@ def hanging(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Block the probe's reads of a volume during a `with` block, and have only that count as a stall."""
     entered, resumed, sample = threading.Event(), threading.Event(), write_evidence.sample
 
-    def blocked(source: Path, extents: Any) -> list[write_evidence.ExtentSample]:
+    def blocked(source: Path, *arguments: Any, **more: Any) -> list[write_evidence.ExtentSample]:
         if os.path.samefile(source, volume):
             entered.set()
             resumed.wait()
-        return sample(source, extents)
+        return sample(source, *arguments, **more)
 
     def is_hung(stall: io_stall.Stall) -> bool:
         """A probe that was already past its read completes, and would be a separate, brief fault."""

@@ -441,7 +441,7 @@ def check_rollbacks(cluster: Cluster) -> int:
     Returns how many peers would get an incremental resync without a rollback.
     """
 
-    def sample(_: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
+    def sample(_: Path, extents: Iterable[tuple[int, int]], *_depth: int) -> list[ExtentSample]:
         blocks = ((at, size, restored.content[at // REGION_BYTES].to_bytes(4, "little")) for at, size in extents)
         return [ExtentSample(at, size, zlib.crc32(data.ljust(size, b"\0"))) for at, size, data in blocks]
 

@@ -63,7 +63,7 @@ def test_periodic_reads_leave_room_for_other_io(
     volume: DirectFile, samples: list[ExtentSample], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disks = Mock(**{"probe.return_value": None})
-    monitor.VolumeMonitor(disks, Mock(submit=lambda job: job())).tick(0)
+    monitor.VolumeMonitor(disks, Mock(submit=lambda job: job()), lambda: 0).tick(0)
     monkeypatch.setattr(volume, "read_scattered", reads := Mock(wraps=volume.read_scattered))
     assert not VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet(), *disks.verify.call_args[0])
     depths = [len(call.args[0]) for call in reads.call_args_list]
@@ -93,9 +93,8 @@ def test_check_that_outlasts_its_timeout_serves_the_next_attempt_only(
     monkeypatch: pytest.MonkeyPatch, problem: Problem | None
 ) -> None:
     monkeypatch.setattr(monitor, "FENCE_TIMEOUT", 0)
-    monkeypatch.setattr(monitor, "time", Mock(**{"monotonic.return_value": 1.0}))
     jobs: list[Callable[[], object]] = []
-    checks = monitor.VolumeMonitor(Mock(stall=None, volume_problem=problem), Mock(submit=jobs.append))
+    checks = monitor.VolumeMonitor(Mock(stall=None, volume_problem=problem), Mock(submit=jobs.append), lambda: 0)
     for _ in range(2):
         for _ in range(3):
             timeout = checks.before_failover()
@@ -108,12 +107,13 @@ def test_check_that_outlasts_its_timeout_serves_the_next_attempt_only(
 
 def test_late_result_does_not_serve_a_later_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "FENCE_TIMEOUT", 0)
-    monkeypatch.setattr(monitor, "RETRY_WINDOW", 0)
+    clock = Mock(return_value=0)
     jobs: list[Callable[[], object]] = []
-    checks = monitor.VolumeMonitor(Mock(stall=None, volume_problem=None), Mock(submit=jobs.append))
+    checks = monitor.VolumeMonitor(Mock(stall=None, volume_problem=None), Mock(submit=jobs.append), clock)
     for _ in range(2):
         assert checks.before_failover()
         jobs.pop()()
+        clock.return_value += monitor.RETRY_WINDOW_NS
 
 
 def test_start_gate_waits_until_the_secondary_has_given_up_its_volumes() -> None:
