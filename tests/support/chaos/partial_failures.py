@@ -56,7 +56,7 @@ BLOCKED_AFTER = NO_REPLY  # s without service, after which the operator runs `st
 PROTECT_LIMIT = 90.0  # s until a third host has replaced an unfit one, or a repaired cluster is healthy
 COMMAND_LIMIT = 40.0  # s; `failover --force` waits until the owner's heartbeat has expired
 POLL = 4.0  # s between two `status` commands, each of which costs as much CPU time as a second of the cluster
-DISK = "--disk", "64MiB", "--disk-data", "24MiB"  # so that the replica has as many samples as a real one
+DISK = "--disk", "64MiB", "--disk-data", "24MiB"  # so that the replica has about as many samples as a real one
 FLAP = 3.0  # s for which a flapping carrier is lost, and then back
 
 
