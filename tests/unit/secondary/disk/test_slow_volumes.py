@@ -116,5 +116,5 @@ def test_late_result_does_not_serve_a_later_failover(monkeypatch: pytest.MonkeyP
         clock.return_value += monitor.RETRY_WINDOW_NS
 
 
-def test_start_gate_waits_until_the_secondary_has_given_up_its_volumes() -> None:
+def test_start_gate_waits_until_the_secondary_counts_its_volumes_as_hung() -> None:
     assert start_gate.REPLY_TIMEOUT > io_stall.LIMIT
