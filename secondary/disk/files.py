@@ -57,8 +57,8 @@ class File(Protocol):
         """Read from the file. Any thread may call this. Bytes that are being written meanwhile are undefined."""
         ...
 
-    def read_scattered(self, extents: Sequence[tuple[int, int]]) -> list[bytes | None]:
-        """Like read(), for several short extents (offset and length) in parallel. An unreadable one yields None."""
+    def read_scattered(self, extents: Sequence[tuple[int, int]], depth: int) -> list[bytes | None]:
+        """Like read(), for short extents (offset and length), `depth` at a time. An unreadable one yields None."""
         ...
 
     def write(self, offset: int, data: BytesLike) -> None: ...
@@ -138,14 +138,14 @@ class DirectFile:
         with self._reading:
             return self._read(offset, length, self._buffer, STEP)
 
-    def read_scattered(self, extents: Sequence[tuple[int, int]]) -> list[bytes | None]:
+    def read_scattered(self, extents: Sequence[tuple[int, int]], depth: int) -> list[bytes | None]:
         def read(extent: tuple[int, int]) -> bytes | None:
             with suppress(OSError), mmap.mmap(-1, extent[1]) as buffer:
                 return self._read(*extent, buffer, 0)
             return None
 
         with self._reading:
-            return parallel_map(read, extents)
+            return parallel_map(read, extents, depth)
 
     def _read(self, offset: int, length: int, buffer: mmap.mmap, start: int) -> bytes:
         """Read through the part of `buffer` that begins at byte `start`."""

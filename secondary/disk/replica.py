@@ -54,7 +54,6 @@ from checkpointd.secondary.disk.files import (
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER
-from checkpointd.secondary.disk.samples import SAMPLES_PER_DISK
 from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.disk.stored_state import StoredDiskState, scan_journal
 from checkpointd.secondary.receive.budget import Budget, Reservation
@@ -62,6 +61,7 @@ from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.errors import BUG_HINT, StateError, VolumeSizeError
+from checkpointd.util.parallel import DEPTH_MAX
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import BytesLike, Digester
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
@@ -226,7 +226,7 @@ class GuestDisks:
                 reason,
             )
 
-    def verify(self, depth: int = SAMPLES_PER_DISK) -> Problem | None:
+    def verify(self, depth: int = DEPTH_MAX) -> Problem | None:
         """Check that the open volumes are still the replica: not removed, replaced, shrunk or overwritten by another
         program. Reads `depth` samples at a time, and blocks while the storage does. Sets `volume_problem`.
         """

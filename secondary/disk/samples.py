@@ -38,6 +38,7 @@ from zlib import crc32
 from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, ExtentSample
 from checkpointd.devices.block.write_set import Extent, WriteSet, apply_extents
 from checkpointd.secondary.receive.disk_records import SECTOR
+from checkpointd.util.parallel import DEPTH_MAX
 
 if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import File
@@ -155,7 +156,8 @@ class VolumeSamples:
         """
         found, limit = dict(self._disks), _samples_per_disk(len(self._disks), BEFORE_IMAGES_MAX)
         for disk in found.keys() & volumes.keys() if limit >= SAMPLES_PER_BATCH else ():
-            written = read_extents(volumes[disk], [*islice(_written(_candidates(writes, disk)), SAMPLES_PER_BATCH)])
+            chosen = [*islice(_written(_candidates(writes, disk)), SAMPLES_PER_BATCH)]
+            written = read_extents(volumes[disk], chosen, depth=1)  # a thread for each flush would cost more
             newest = [old for new, stored in written for old in _before_images(stored, disk, new, batches)][:limit]
             found[disk] = _with_newest([each for each in found[disk] if each not in newest], newest, limit)
         return VolumeSamples(found)
@@ -166,7 +168,7 @@ class VolumeSamples:
             {disk: _not_blank(kept) or _read(volumes[disk], disk, WriteSet()) for disk, kept in self._disks.items()}
         )
 
-    def find_mismatch(self, volumes: Mapping[str, File], writes: WriteSet | None, depth: int = SAMPLES_PER_DISK) -> str:
+    def find_mismatch(self, volumes: Mapping[str, File], writes: WriteSet | None, depth: int = DEPTH_MAX) -> str:
         """Return the name of the first volume that does not match its samples, or "" if all match.
 
         A disk without samples must have only zeros in its first HEAD_BYTES, except under `writes`, which may or may not
@@ -177,7 +179,7 @@ class VolumeSamples:
             volume = volumes.get(disk)
             if volume is None:
                 continue
-            if not all(_matches(volume, samples[at : at + depth]) for at in range(0, len(samples), depth)):
+            if not _matches(volume, samples, depth):
                 return volume.name
             if not _not_blank(samples) and writes is not None and _read(volume, disk, writes):
                 return volume.name
@@ -339,21 +341,23 @@ def _head(volume: File) -> bytes:
     return b""
 
 
-def _matches(volume: File, samples: Sequence[ExtentSample]) -> bool:
+def _matches(volume: File, samples: Sequence[ExtentSample], depth: int) -> bool:
     """Return whether a volume matches all samples. A read error counts as a match, because a failing disk may be the
     only remaining copy of the guest.
     """
-    return all(crc32(content) == sample.crc for sample, content in read_extents(volume, samples))
+    return all(crc32(content) == sample.crc for sample, content in read_extents(volume, samples, depth))
 
 
-def read_extents(volume: File, samples: Sequence[ExtentSample]) -> list[tuple[ExtentSample, bytes]]:
-    """Read the extents of `samples` in parallel, and return each sample with the present content of its extent.
+def read_extents(
+    volume: File, samples: Sequence[ExtentSample], depth: int = DEPTH_MAX
+) -> list[tuple[ExtentSample, bytes]]:
+    """Read the extents of `samples`, `depth` at a time, and return each sample with the present content of its extent.
     Unreadable ones are omitted. The extents need not be aligned to the volume's sectors.
     """
     sector = volume.sector
     aligned = [(at - at % sector, -(-(at % sector + length) // sector) * sector) for at, length, _ in samples]
     return [
         (sample, content[sample.offset % sector :][: sample.length])
-        for sample, content in zip(samples, volume.read_scattered(aligned), strict=True)
+        for sample, content in zip(samples, volume.read_scattered(aligned, depth), strict=True)
         if content is not None
     ]

@@ -35,7 +35,7 @@ from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, TooLar
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER, Resync
-from checkpointd.secondary.disk.samples import BEFORE_IMAGES_MAX, SAMPLES_PER_DISK, VolumeSamples
+from checkpointd.secondary.disk.samples import BEFORE_IMAGES_MAX, VolumeSamples
 from checkpointd.secondary.disk.snapshot import DiskSnapshot
 from checkpointd.secondary.disk.spool import Spool, SpoolLog
 from checkpointd.secondary.disk.stored_state import (
@@ -53,6 +53,7 @@ from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.util import failpoints
 from checkpointd.util.errors import BUG_HINT, StateError
 from checkpointd.util.high_water import HighWaterMark
+from checkpointd.util.parallel import DEPTH_MAX
 from checkpointd.util.problem import Problem
 from checkpointd.wire.resync_state import ResumePoint
 
@@ -514,7 +515,7 @@ class DiskStore:
                 with self._resync_step() as resync:
                     resync.begin(None)  # the resume point does not cover the added regions
 
-    def verify(self, inspect: Callable[[], Problem | None], depth: int = SAMPLES_PER_DISK) -> Problem | None:
+    def verify(self, inspect: Callable[[], Problem | None], depth: int = DEPTH_MAX) -> Problem | None:
         """Check that no other program has shrunk or overwritten a volume. Return the problem, if any, and invalidate
         the replica then. `inspect` is called first, while no I/O is in progress. It updates the sizes of the volumes,
         and returns any problem that it finds. `depth` samples are read at a time. Raises DiskFailedError.

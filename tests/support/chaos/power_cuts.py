@@ -63,7 +63,7 @@ class MemoryFile:
     def read(self, offset: int, length: int) -> bytes:
         return bytes(self._content[offset : offset + length])
 
-    def read_scattered(self, extents: Sequence[tuple[int, int]]) -> list[bytes | None]:
+    def read_scattered(self, extents: Sequence[tuple[int, int]], depth: int) -> list[bytes | None]:
         return [self.read(*extent) for extent in extents]
 
     def write(self, offset: int, data: BytesLike) -> None:

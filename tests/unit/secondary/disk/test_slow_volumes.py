@@ -19,7 +19,7 @@ from checkpointd.devices.block.tracking.samples import renewed
 from checkpointd.devices.block.tracking.write_evidence import ExtentSample
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha import start_gate
-from checkpointd.secondary.disk import DirectFile, monitor
+from checkpointd.secondary.disk import DirectFile, Write, monitor
 from checkpointd.secondary.disk.samples import SAMPLES_PER_DISK, VolumeSamples
 from checkpointd.util.problem import Problem
 from tests.support.harness.processes import TIMEOUT
@@ -64,13 +64,21 @@ def test_periodic_reads_leave_room_for_other_io(
 ) -> None:
     disks = Mock(**{"probe.return_value": None})
     monitor.VolumeMonitor(disks, Mock(submit=lambda job: job()), lambda: 0).tick(0)
-    monkeypatch.setattr(volume, "read_scattered", reads := Mock(wraps=volume.read_scattered))
-    assert not VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet(), *disks.verify.call_args[0])
-    depths = [len(call.args[0]) for call in reads.call_args_list]
-    assert (max(depths), sum(depths)) == (monitor.PERIODIC_DEPTH, SAMPLES_PER_DISK)
+    together, threads = threading.Barrier(monitor.PERIODIC_DEPTH, timeout=TIMEOUT), []
+    with monkeypatch.context() as patch:
+        before_each_read(patch, lambda _: (threads.append(threading.current_thread()), together.wait()))
+        depth = disks.verify.call_args.args[0]
+        assert not VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet(), depth)
+    assert (len(set(threads)), len(threads)) == (monitor.PERIODIC_DEPTH, SAMPLES_PER_DISK)
 
+
+def test_reads_of_each_era_and_of_each_flush_start_no_thread(
+    volume: DirectFile, samples: list[ExtentSample], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(threading, "Thread", Mock(side_effect=AssertionError))
     assert len(renewed(Path(volume.name), dict.fromkeys(samples, 1), {0: 2, BLOCK: 2})) == SAMPLES_PER_DISK
+    writes = WriteSet([Write("xvda", at, BLOCK, os.urandom(BLOCK)) for at in (0, 2 * BLOCK)])
+    assert len(VolumeSamples({"xvda": ()}).replaced_by(writes, [writes], {"xvda": volume}).of("xvda")) == 2
 
 
 @pytest.mark.parametrize("modified", [None, 0, SAMPLES_PER_DISK - 1])

@@ -466,7 +466,7 @@ def test_unreadable_volume_is_not_a_mismatch(
         store.commit(EpochId(1, number))
         store.sync()
     monkeypatch.setattr(files["xvda"], "read", Mock(side_effect=OSError(errno.EIO, "it is broken")))
-    monkeypatch.setattr(files["xvda"], "read_scattered", lambda extents: [None] * len(extents))
+    monkeypatch.setattr(files["xvda"], "read_scattered", lambda extents, _: [None] * len(extents))
     assert reopened(files).synced == (1, 3)
 
 
