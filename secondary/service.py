@@ -114,7 +114,7 @@ class StartCheck:
 class VolumesProbed:
     """A guest's volumes on this host have been probed, so the START_REQUEST of its other host can be answered."""
 
-    query: StartQuery
+    check: StartCheck
     volumes: Sequence[VolumeProbe]
 
 
@@ -294,9 +294,10 @@ class SecondaryService:
         match event:
             case Exception():
                 raise event
-            case VolumesProbed(query, volumes):
-                with self._guests.isolating(query.request.uuid):
-                    self._answer_start(query, volumes)
+            case VolumesProbed(check, volumes):
+                if not check.is_hung:
+                    with self._guests.isolating(check.query.request.uuid):
+                        self._answer_start(check.query, volumes)
             case RequestDone(guest, peer, header, reply):
                 if isinstance(reply, messages.CheckReply):
                     self._preflight.wait()  # the thread is about to exit, and the next request may follow at once
@@ -317,10 +318,11 @@ class SecondaryService:
             return replace(done, reply=boot_request.relinquish(self._records, record))
         return None
 
-    def _probe_volumes(self, query: StartQuery, disks: GuestDisks | None) -> None:
-        with self._guests.reporting(query.request.uuid):
-            check = OverwriteCheck(self._records, self._hypervisor, query.request.uuid)
-            self._events.put(VolumesProbed(query, check.probe_for_boot(disks)))
+    def _probe_volumes(self, check: StartCheck, disks: GuestDisks | None) -> None:
+        uuid = check.query.request.uuid
+        with self._guests.reporting(uuid):
+            volumes = OverwriteCheck(self._records, self._hypervisor, uuid).probe_for_boot(disks)
+            self._events.put(VolumesProbed(check, volumes))
 
     def _check(
         self, peer: Peer, header: Header, check: messages.CheckRequest, facts: ReplicaFacts, *, guest_here: bool
@@ -405,9 +407,9 @@ class SecondaryService:
         if (disks and disks.stall) or any(each.is_hung for each in running):
             self._answer_start(query, None)
         elif len(running) < MAX_START_CHECKS:
-            check = StartCheck(query, JobThread("start-check"), self._clock() + int(io_stall.LIMIT * 1e9))
+            check = StartCheck(query, JobThread("start-check"), self._clock() + int(io_stall.BOOT_WAIT * 1e9))
             self._start_checks.append(check)
-            check.thread.start(partial(self._probe_volumes, query, disks))
+            check.thread.start(partial(self._probe_volumes, check, disks))
 
     def _expire_start_checks(self) -> None:
         """Answer each query whose probe is overdue. Otherwise slow volumes would make each retry time out too."""
@@ -415,6 +417,13 @@ class SecondaryService:
         for check in self._start_checks:
             if not check.is_hung and self._clock() >= check.deadline_ns:
                 check.is_hung = True
+                log.warning(
+                    "%s: Cannot check the guest's volumes within %g s, so its other host may boot it without a "
+                    "comparison. %s",
+                    check.query.request.uuid,
+                    io_stall.BOOT_WAIT,
+                    io_stall.HINT,
+                )
                 with self._guests.isolating(check.query.request.uuid):
                     self._answer_start(check.query, None)
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
 
 CONNECT_TIMEOUT: Final = 3.0  # s; a host that is reachable accepts or refuses within one round trip
-REPLY_TIMEOUT: Final = 17.0  # s; after io_stall.LIMIT, the secondary replies without reading its volumes
+REPLY_TIMEOUT: Final = 10.0  # s; after io_stall.BOOT_WAIT, the secondary replies without reading its volumes
 CONTENT_ROUNDS: Final = 3  # one is enough, unless the secondary is still flushing its last two batches
 # s; after this time a reboot that waits for the secondary counts as blocked. libxl kills a hotplug script after 40 s.
 REBOOT_TIMEOUT: Final = 20.0

@@ -19,6 +19,9 @@ SLOW: Final = 5.0
 WAITING: Final = 1.0
 # s for which clients wait for one host's storage while the other host's responds. The guest then leaves that storage.
 CLIENT_WAIT: Final = 3.0
+# s for which a boot waits for one check of the other host's volumes, which then count as hung. A boot needs two checks,
+# and a reboot more, and libxl kills the hotplug script that waits for them after 40 s.
+BOOT_WAIT: Final = 8.0
 # s for an owner's failed storage to recover, before the guest loses its memory by a boot on the standby.
 RECOVERY: Final = 30
 HINT: Final = (

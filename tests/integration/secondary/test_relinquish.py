@@ -124,6 +124,7 @@ def test_owner_boots_while_storage_hangs_and_the_late_start_runs_nothing(
         lab.engine(8, resume=True).control.send(BOOT_REQUEST)  # it gets no reply
         until(probed.is_set, "the probe")
         monkeypatch.setattr(io_stall, "LIMIT", 0)
+        monkeypatch.setattr(io_stall, "BOOT_WAIT", 0)
         monkeypatch.setattr(takeover, "BOOT_ATTEMPT_LIMIT_NS", 0)
         until(lambda: ask_to_boot(lab) is None, "the consent")
         monkeypatch.undo()

@@ -19,6 +19,7 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport, Rea
 from checkpointd.ha import containment
 from checkpointd.ha.ownership import Copy, Lineage, Ownership
 from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.secondary.guest import boot_request
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.errors import StateError
 from checkpointd.wire import messages as m
@@ -100,7 +101,7 @@ def unreadable(lab: SecondaryLab, fault: str) -> Iterator[None]:
         with patch.object(os, "preadv", failing):
             yield
     else:
-        with hanging(OverwriteCheck, "probe_for_boot"), patch.object(io_stall, "LIMIT", 0):
+        with hanging(OverwriteCheck, "probe_for_boot"), patch.object(io_stall, "BOOT_WAIT", 0):
             yield  # even the first request is answered
         until(lambda: not lab.secondary.service._start_checks, "the end of the probes")
 
@@ -158,6 +159,15 @@ def test_readable_volume_still_objects(lab: SecondaryLab, fault: str, damaged: s
         (lab.directory / damaged).write_bytes(b"y" * SIZE)
     with unreadable(lab, fault):
         assert ask(lab) == code
+
+
+def test_probe_that_ends_after_its_timeout_causes_no_second_reply(lab: SecondaryLab) -> None:
+    """The reply would be taken for that of the sender's next request."""
+    with patch.object(boot_request, "reply", wraps=boot_request.reply) as reply:
+        with unreadable(lab, "hangs"):
+            assert ask(lab) is None
+        assert ask(lab, replace(REQUEST, generations=("another",))) == RefusalCode.SPLIT_BRAIN
+    assert [call.args[2].generations for call in reply.call_args_list].count(REQUEST.generations) == 1
 
 
 def test_failed_write_at_the_start_of_the_secondary_is_repeated(lab: SecondaryLab) -> None:

@@ -48,6 +48,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.devices.block.io_stall.SLOW": _DAY_NS // 10**9,
     "checkpointd.devices.block.io_stall.WAITING": _DAY_NS // 10**9,
     "checkpointd.devices.block.io_stall.CLIENT_WAIT": _DAY_NS // 10**9,
+    "checkpointd.devices.block.io_stall.BOOT_WAIT": _DAY_NS // 10**9,
     "checkpointd.cluster.agent.driver.EVIDENCE_VALID_NS": _DAY_NS,
     "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,

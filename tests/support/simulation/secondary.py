@@ -160,7 +160,7 @@ class Secondary(Process):
         if self._hung_probe_ns < host.storage_since_ns:
             self._hung_probe_ns = now
         is_stalled = self.has_volume_open and host.storage_has_hung_for(io_stall.LIMIT)
-        is_known = host.storage == "fails" or is_stalled or now - self._hung_probe_ns >= io_stall.LIMIT * SECOND
+        is_known = host.storage == "fails" or is_stalled or now - self._hung_probe_ns >= io_stall.BOOT_WAIT * SECOND
         return unread if is_known else None
 
     def send(self, peer: Peer, message: m.Message, *, session: int, term: int) -> None:

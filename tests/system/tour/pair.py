@@ -38,6 +38,13 @@ write="dd if=/dev/urandom of=/load bs=16k count=16 oflag=direct conv=notrunc"
 $write; sync /load
 while $write; do :; done </dev/null >/dev/null 2>&1 &
 """
+# Delays each read of the volume by 1,000 ms, and no write. Keeps its former table in /run/table.
+SLOW_READS = """
+modprobe dm-delay
+dmsetup table vg-web >/run/table
+awk '{ print $1, $2, "delay", $4, $5, 1000, $4, $5, 0 }' /run/table | dmsetup reload vg-web
+dmsetup resume vg-web
+"""
 # The firmware reads IDE disks without DMA, which would take an hour. So the kernel is on a read-only SCSI disk.
 IDE = f"""{without(PVH, "type", "kernel", "ramdisk", "extra")}
 type = "hvm"
@@ -307,6 +314,32 @@ def pair_poweroff(site: Site) -> None:
     assert "timed out" not in a.run(journal, r"web \(1\) to shut down\.*done") + b.run(journal)
     a.run(f"xl create {FILE}")
     site.served_by(a, booted=True)
+
+
+@step(after=pair_protect)
+def pair_standby_volume_hangs(site: Site) -> None:
+    """The first `xl create` boots the guest although the standby's volume hangs. It is protected after the repair."""
+    a, b = site.a, site.b
+    with a.logs(f"{PRIMARY}.service: Deactivated successfully"):
+        a.run("xl shutdown --wait web")
+    b.run("dmsetup suspend --noflush --nolockfs --noudevsync vg-web")
+    with b.logs("may boot it without a comparison"):
+        a.run(f"xl create {FILE}")
+    site.served_by(a, booted=True)
+    b.run("dmsetup resume vg-web")
+    a.run(f"systemctl start {PRIMARY}")
+    site.protected_on(a)
+
+
+@step(after=pair_protect)
+def pair_standby_volume_slow(site: Site) -> None:
+    """The guest reboots although each read of the standby's volume takes a second."""
+    a, b = site.a, site.b
+    b.run(SLOW_READS)
+    a.run("xl reboot web")
+    site.served_by(a, booted=True)
+    b.run("dmsetup reload vg-web /run/table; dmsetup resume vg-web")
+    site.protected_on(a)
 
 
 @step(after=pair_protect)

@@ -22,9 +22,11 @@ from checkpointd.ha import start_gate
 from checkpointd.secondary.disk import DirectFile, Write, monitor
 from checkpointd.secondary.disk.samples import SAMPLES_PER_DISK, VolumeSamples
 from checkpointd.util.problem import Problem
+from tests.support.harness import timeouts
 from tests.support.harness.processes import TIMEOUT
 
 BLOCK = 4096  # bytes
+HOTPLUG_TIMEOUT = 40  # s; LIBXL_HOTPLUG_TIMEOUT
 
 
 @pytest.fixture
@@ -124,5 +126,8 @@ def test_late_result_does_not_serve_a_later_failover(monkeypatch: pytest.MonkeyP
         clock.return_value += monitor.RETRY_WINDOW_NS
 
 
-def test_start_gate_waits_until_the_secondary_counts_its_volumes_as_hung() -> None:
-    assert start_gate.REPLY_TIMEOUT > io_stall.LIMIT
+def test_slowest_replies_of_the_standby_fit_the_timeouts_of_a_reboot() -> None:
+    """The last query begins just before REBOOT_TIMEOUT, and has one round for the extents and one for their content."""
+    with timeouts.expiring("ha.start_gate.REPLY_TIMEOUT", "ha.start_gate.REBOOT_TIMEOUT"):
+        assert start_gate.REPLY_TIMEOUT > io_stall.BOOT_WAIT
+        assert start_gate.REBOOT_TIMEOUT + 2 * io_stall.BOOT_WAIT < HOTPLUG_TIMEOUT
