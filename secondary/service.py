@@ -82,7 +82,6 @@ log = logging.getLogger(__name__)
 
 # The primary retries after these refusals, so that it releases any blocked output, and `status` has the remedy.
 _INCOMPATIBLE = ("cpu-features-missing", "peer-version-older")
-MAX_START_CHECKS = 32  # threads for one guest; each device of a domain may send a request, and hung storage keeps it
 TICK_NS = 50_000_000
 MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 # ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
@@ -102,12 +101,13 @@ class StartQuery:
 
 @dataclass(slots=True)
 class StartCheck:
-    """A probe of a guest's volumes for a START_REQUEST."""
+    """A probe of a guest's volumes. Each device of a domain may send a START_REQUEST, and those share it."""
 
-    query: StartQuery
+    uuid: str
     thread: JobThread
-    deadline_ns: int  # after which the volumes count as hung
-    is_hung: bool = False  # the query was answered without them
+    started_ns: int
+    queries: list[StartQuery]  # that wait for its result
+    is_hung: bool = False  # it has exceeded io_stall.BOOT_WAIT
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class SecondaryService:
         self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses, self.retentions.sizes)
         self._agent = AgentContact(clock)
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
-        self._start_checks: list[StartCheck] = []
+        self._start_checks: dict[str, StartCheck] = {}  # by UUID
         self._preflight = JobThread("preflight")
         self._stopping = False
         self._stop_requested_ns = 0
@@ -295,9 +295,9 @@ class SecondaryService:
             case Exception():
                 raise event
             case VolumesProbed(check, volumes):
-                if not check.is_hung:
-                    with self._guests.isolating(check.query.request.uuid):
-                        self._answer_start(check.query, volumes)
+                if self._start_checks.get(check.uuid) is check:
+                    del self._start_checks[check.uuid]
+                self._answer_queries(check, volumes)
             case RequestDone(guest, peer, header, reply):
                 if isinstance(reply, messages.CheckReply):
                     self._preflight.wait()  # the thread is about to exit, and the next request may follow at once
@@ -319,9 +319,8 @@ class SecondaryService:
         return None
 
     def _probe_volumes(self, check: StartCheck, disks: GuestDisks | None) -> None:
-        uuid = check.query.request.uuid
-        with self._guests.reporting(uuid):
-            volumes = OverwriteCheck(self._records, self._hypervisor, uuid).probe_for_boot(disks)
+        with self._guests.reporting(check.uuid):
+            volumes = OverwriteCheck(self._records, self._hypervisor, check.uuid).probe_for_boot(disks)
             self._events.put(VolumesProbed(check, volumes))
 
     def _check(
@@ -403,29 +402,35 @@ class SecondaryService:
             return
         disks = driver.replica_facts(request.domain).disks if driver else None
         self._expire_start_checks()
-        running = [each for each in self._start_checks if each.query.request.uuid == uuid]
-        if (disks and disks.stall) or any(each.is_hung for each in running):
+        check = self._start_checks.get(uuid)
+        if (disks and disks.stall) or (check and check.is_hung):
             self._answer_start(query, None)
-        elif len(running) < MAX_START_CHECKS:
-            check = StartCheck(query, JobThread("start-check"), self._clock() + int(io_stall.BOOT_WAIT * 1e9))
-            self._start_checks.append(check)
+        elif check:
+            check.queries.append(query)
+        else:
+            check = StartCheck(uuid, JobThread("start-check"), self._clock(), [query])
+            self._start_checks[uuid] = check
             check.thread.start(partial(self._probe_volumes, check, disks))
 
     def _expire_start_checks(self) -> None:
-        """Answer each query whose probe is overdue. Otherwise slow volumes would make each retry time out too."""
-        self._start_checks = [each for each in self._start_checks if each.thread.running]
-        for check in self._start_checks:
-            if not check.is_hung and self._clock() >= check.deadline_ns:
+        """Answer the queries of each overdue probe. Otherwise slow volumes would make each retry time out too."""
+        self._start_checks = {uuid: each for uuid, each in self._start_checks.items() if each.thread.running}
+        for check in self._start_checks.values():
+            if not check.is_hung and self._clock() - check.started_ns >= io_stall.BOOT_WAIT * 1e9:
                 check.is_hung = True
                 log.warning(
                     "%s: Cannot check the guest's volumes within %g s, so its other host may boot it without a "
                     "comparison. %s",
-                    check.query.request.uuid,
+                    check.uuid,
                     io_stall.BOOT_WAIT,
                     io_stall.HINT,
                 )
-                with self._guests.isolating(check.query.request.uuid):
-                    self._answer_start(check.query, None)
+                self._answer_queries(check, None)
+
+    def _answer_queries(self, check: StartCheck, volumes: Sequence[VolumeProbe] | None) -> None:
+        while check.queries:
+            with self._guests.isolating(check.uuid):
+                self._answer_start(check.queries.pop(0), volumes)
 
     def _answer_start(self, query: StartQuery, volumes: Sequence[VolumeProbe] | None) -> None:
         """Reply to a start gate. `volumes` None: they cannot be read, because their storage hangs."""

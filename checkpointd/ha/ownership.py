@@ -825,8 +825,8 @@ class Ownership:
     def discarded(self) -> Ownership:
         """Return a new record that marks this host's copy as discarded: it may be overwritten, and cannot boot."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.DISCARDED)
-        record = self.restored()._with_roles(self._peer_address, None)
-        return replace(record, copy=Copy.STALE, has_replica=False, replicated=False, volumes=volumes, conflict=None)
+        record = replace(self.restored()._with_roles(self._peer_address, None), conflict=None, not_contained_in="")
+        return replace(record, copy=Copy.STALE, has_replica=False, replicated=False, volumes=volumes)
 
     def accepted(self) -> Ownership:
         """Return a new record for a stopped guest whose volumes an operator has accepted as they are (`disk accept`).

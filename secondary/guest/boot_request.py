@@ -14,7 +14,7 @@ from checkpointd.daemon.states import SecondaryState
 from checkpointd.devices.block.tracking.write_evidence import INTACT, Integrity
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
-from checkpointd.ha.ownership import WITH_LINEAGE, Lineage, Ownership
+from checkpointd.ha.ownership import WITH_LINEAGE, Lineage, Ownership, VolumeContent
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of, may_become_up_to_date
 from checkpointd.ha.start_rules import RefusalCode
@@ -88,8 +88,8 @@ def reply(
 
 
 def unread_volumes(record: Ownership) -> list[VolumeProbe]:
-    """Return the guest's volumes as `record` lists them, marked as unreadable."""
-    listed = (each for each in record.volumes if each.content in WITH_LINEAGE)
+    """Return the guest's volumes as `record` lists them, also discarded ones, marked as unreadable."""
+    listed = (each for each in record.volumes if each.content in (*WITH_LINEAGE, VolumeContent.DISCARDED))
     return [VolumeProbe(each.disk, each.path, each.identity, unreadable=True) for each in listed]
 
 

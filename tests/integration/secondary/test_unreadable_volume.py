@@ -5,14 +5,16 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
+from checkpointd.admin import ownership_overrides
 from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading, sample
@@ -159,6 +161,28 @@ def test_readable_volume_still_objects(lab: SecondaryLab, fault: str, damaged: s
         (lab.directory / damaged).write_bytes(b"y" * SIZE)
     with unreadable(lab, fault):
         assert ask(lab) == code
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_discarded_copy_is_no_objection(lab: SecondaryLab, fault: str) -> None:
+    lab.restart_secondary()  # which closes the files
+    records = lab.secondary.records
+    records.update(INFO.uuid, lambda record: replace(record, not_contained_in="first"))
+    ownership_overrides.discard(Mock(records=records, record=records.load(INFO.uuid)))
+    assert ask(lab) is None
+    with unreadable(lab, fault):
+        assert ask(lab) is None
+
+
+def test_requests_of_several_devices_share_a_probe(lab: SecondaryLab) -> None:
+    """Otherwise they would delay each other on a slow disk, until its volumes count as hung."""
+    service = lab.secondary.service
+    with ThreadPoolExecutor() as pool, patch.object(service, "_probe_volumes", wraps=service._probe_volumes) as probe:
+        with hanging(OverwriteCheck, "probe_for_boot"):
+            codes = pool.map(ask, [lab] * 3, [replace(REQUEST, generations=("another",))] * 3)
+            until(lambda: (check := service._start_checks.get(INFO.uuid)) and len(check.queries) == 3, "the requests")
+        assert [*codes] == [RefusalCode.SPLIT_BRAIN] * 3
+    assert probe.call_count == 1
 
 
 def test_probe_that_ends_after_its_timeout_causes_no_second_reply(lab: SecondaryLab) -> None:
