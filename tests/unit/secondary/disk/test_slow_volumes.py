@@ -67,10 +67,14 @@ def test_periodic_reads_leave_room_for_other_io(
     disks = Mock(**{"probe.return_value": None})
     monitor.VolumeMonitor(disks, Mock(submit=lambda job: job()), lambda: 0).tick(0)
     together, threads = threading.Barrier(monitor.PERIODIC_DEPTH, timeout=TIMEOUT), []
-    with monkeypatch.context() as patch:
-        before_each_read(patch, lambda _: (threads.append(threading.current_thread()), together.wait()))
-        depth = disks.verify.call_args.args[0]
-        assert not VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet(), depth)
+
+    def join_others(_: int) -> None:
+        threads.append(threading.current_thread())
+        together.wait()
+
+    before_each_read(monkeypatch, join_others)
+    depth = disks.verify.call_args.args[0]
+    assert not VolumeSamples({"xvda": samples}).find_mismatch({"xvda": volume}, WriteSet(), depth)
     assert (len(set(threads)), len(threads)) == (monitor.PERIODIC_DEPTH, SAMPLES_PER_DISK)
 
 
