@@ -375,8 +375,10 @@ def frozen_file_system(site: Site) -> None:
     site.guest("systemd-tmpfiles --create checkpointd-guest.conf; systemctl daemon-reload")
     site.guest("systemctl restart systemd-sysctl systemd-journald")
     site.guest("grep -H . /sys/module/tcp_cubic/parameters/hystart", "hystart:0")
+    # The timer starts first. Otherwise a suspend attempt can delay its start, and the freeze exceeds the guide's 3 s.
+    freeze = "sleep 3 & timer=$!; fsfreeze -f /; (echo >/x) & wait $timer; fsfreeze -u /"
     with site.a.stays_protected():
-        site.guest("journalctl -n 1 --cursor-file /run/cursor; fsfreeze -f /; (echo >/x) & sleep 3; fsfreeze -u /")
+        site.guest(f"journalctl -n 1 --cursor-file /run/cursor; {freeze}")
         site.served_by(site.a)
     assert "OOM killer" not in site.guest("journalctl -t kernel --cursor-file /run/cursor", "Freezing .* failed after")
 
