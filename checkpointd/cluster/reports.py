@@ -186,7 +186,7 @@ class GuestReport:
     device_model_lost: bool = False  # as in LocalGuest
     recent_crashes: int = 0  # on the owner: see RestartPolicy
     output_blocked: bool = False  # the domain's output may be buffered
-    storage_suspect: bool = False  # on a present or former owner without an engine: its volume test has not passed
+    storage_suspect: bool = False  # the agent has tested the volumes, for want of a responsive engine, without success
     volumes_work: bool | None = None  # by that test, apart from an earlier I/O error of the guest; None: not tested
     engine: EngineReport | None = None
     engine_exit: Failure | None = None  # the last error with which a primary has exited here, however old
@@ -211,9 +211,17 @@ class GuestReport:
         return self.domain is DomainState.ABSENT and (not self.permitted or self.end is EndReason.HOST_LOST)
 
     @property
+    def responsive_engine(self) -> EngineReport | None:
+        """The engine, unless it is unresponsive. The report of an unresponsive engine has only default values."""
+        return self.engine if self.engine and self.engine.state is not EngineState.UNRESPONSIVE else None
+
+    @property
     def awaits_storage(self) -> bool:
-        """Whether the volumes of this owner or former owner hang or fail, or have returned an error to the guest."""
-        return self.engine.awaits_storage if self.engine else self.storage_suspect
+        """Whether the volumes of this owner or former owner hang or fail, or have returned an error to the guest. A
+        responsive engine reports that. Otherwise the agent's own volume test does.
+        """
+        engine = self.responsive_engine
+        return engine.awaits_storage if engine else self.storage_suspect
 
     @property
     def is_serving(self) -> bool:

@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 import pytest
 
+from checkpointd.cluster.machine import actions
 from checkpointd.cluster.machine.placement import Placement
 from checkpointd.ha.term import Cause
 from tests.support.simulation import bugs
@@ -408,7 +409,38 @@ def test_guest_whose_storage_recovers_keeps_its_memory_beside_a_restarted_second
     assert outcome(Cluster(), commands) == ("serves", [])
 
 
-@pytest.mark.parametrize("engine", ["wait 0", "kill a engine"])
+@pytest.fixture
+def unkillable_engines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make frozen engines survive StopEngine, as a process does while it is in uninterruptible I/O."""
+    execute = ClusterHost.execute
+
+    def execute_without_kill(host: ClusterHost, action: actions.Action) -> object:
+        survives = isinstance(action, actions.StopEngine) and host.engine and host.engine.is_frozen
+        return None if survives else execute(host, action)
+
+    monkeypatch.setattr(ClusterHost, "execute", execute_without_kill)
+
+
+@pytest.mark.usefixtures("unkillable_engines")
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize("moment", ["wait 0", "wait 20", "until b: owner in term 3"])
+def test_guest_on_failed_storage_boots_on_its_standby_whenever_its_engine_hangs(fault: str, moment: str) -> None:
+    commands = f"wait 3; storage a {fault}; power-off b; wait 1.5; power-on b; {moment}; freeze a engine; wait 150"
+    world = Cluster()
+    apply_all(world, commands)
+    assert world.history.count("b: guest boots") == 1
+    assert outcome(world, "thaw a engine") == ("serves", ["b: guest boots"])
+
+
+@pytest.mark.usefixtures("unkillable_engines")
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_owner_with_failed_storage_and_a_hung_engine_keeps_its_standby_at_a_reboot(fault: str) -> None:
+    commands = f"wait 3; power-off b; storage a {fault}; freeze a engine; guest a reboot; wait 90; power-on b; wait 150"
+    assert outcome(Cluster(), f"{commands}; thaw a engine") == ("serves", ["b: guest boots"])
+
+
+@pytest.mark.usefixtures("unkillable_engines")
+@pytest.mark.parametrize("engine", ["wait 0", "kill a engine", "freeze a engine"])
 def test_standby_that_was_rolled_back_does_not_boot_beside_a_guest_on_failed_storage(engine: str) -> None:
     world = Cluster()
     standby = world.host("b")
@@ -416,7 +448,7 @@ def test_standby_that_was_rolled_back_does_not_boot_beside_a_guest_on_failed_sto
     old = standby.disk, standby.journal_epoch
     apply_all(world, f"wait 5; storage a hangs; wait 1.5; power-off b; {engine}")
     standby.disk, standby.journal_epoch = old
-    apply_all(world, "power-on b; wait 90; storage a works")
+    apply_all(world, "power-on b; wait 120; storage a works; thaw a engine")
     world.require_survival(20)
 
 

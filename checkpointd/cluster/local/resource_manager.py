@@ -383,8 +383,8 @@ class LocalHost:
         )
 
     def _test_volumes(self, guests: Mapping[str, GuestReport]) -> dict[str, volumes.VolumeTest | None]:
-        """Test the volumes of the guests that have no engine here, and for which a host has to be chosen. Return the
-        results by UUID; None: the volumes have not responded yet.
+        """Test the volumes of the guests that have no responsive engine here, and for which a host has to be chosen.
+        Return the results by UUID; None: the volumes have not responded yet.
         """
         test = partial(volumes.run_test, self.records, self._run_dir)
         tested = [uuid for uuid, report in guests.items() if _needs_volume_test(report) and not self._is_booting(uuid)]
@@ -1093,11 +1093,11 @@ def _process_of(entry: DaemonEntry) -> HostIdentity:
 
 
 def _needs_volume_test(guest: GuestReport) -> bool:
-    """Return whether to test a guest's volumes here, to decide if another host should run it. That is so if it has no
-    engine here, and it may be relinquished to or by this host. It is also so if this host is its owner, it has a
-    standby, and it is unexpectedly down or its output is blocked.
+    """Return whether to test a guest's volumes here, to decide if another host should run it. A responsive engine tests
+    them itself. Without one, they are tested if the guest may be relinquished to or by this host. They are also tested
+    if this host is its owner, it has a standby, and it is unexpectedly down or its output is blocked.
     """
-    if guest.stored is None or guest.engine:
+    if guest.stored is None or guest.responsive_engine:
         return False
     if not guest.stored.is_owner:
         is_previous = guest.stored.record.previous == guest.stored.host and not guest.stored.record.is_stopped
@@ -1108,7 +1108,9 @@ def _needs_volume_test(guest: GuestReport) -> bool:
         return guest.replica is None or guest.replica.state is ReplicaState.FAILED
     must_boot = guest.domain is DomainState.ABSENT and not guest.stored.record.is_stopped
     has_standby = guest.stored.record.standby is not None
-    return has_standby and (must_boot or guest.output_blocked or guest.domain is DomainState.ENDED)
+    # An unknown domain may be rebooting. Only a hung engine justifies a test then, because of the race above.
+    is_down = guest.domain is DomainState.ENDED or (guest.domain is DomainState.UNKNOWN and guest.engine is not None)
+    return has_standby and (must_boot or is_down or guest.output_blocked)
 
 
 def _needs_inspection(guest: GuestReport) -> bool:
@@ -1126,9 +1128,10 @@ def _with_volume_test(guest: GuestReport, result: volumes.VolumeTest | None) -> 
 
 def _reports_position(domain: DomainState, engine: EngineReport | None) -> bool:
     """Return whether to include the position in a guest's report: only if another host may have to boot the guest,
-    because its domain, its engine or its storage is gone. Otherwise the report would change with every epoch.
+    because its domain, its engine or its storage has failed. Otherwise the report would change with every epoch.
     """
-    return domain is DomainState.ABSENT or engine is None or engine.awaits_storage
+    has_failed = engine is None or engine.state is EngineState.UNRESPONSIVE or engine.awaits_storage
+    return domain is DomainState.ABSENT or has_failed
 
 
 def _stopped_guests(guests: Mapping[str, GuestReport], state: ClusterState) -> dict[str, tuple[str, ...]]:

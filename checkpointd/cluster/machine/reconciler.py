@@ -544,8 +544,8 @@ class _GuestStep:
         local, record = self.local, self.record
         if local.restored:
             return self._blocked(problems.stale_state(self.spec.name, record.term))
-        if local.engine and local.engine.state is not EngineState.UNRESPONSIVE:
-            self.in_term.unfit = local.engine.unfit or local.engine.awaits_storage
+        if engine := local.responsive_engine:
+            self.in_term.unfit = engine.unfit or engine.awaits_storage
         if local.never_ran and record.cause not in BEFORE_BOOT:
             return self._complete_promotion()
         if self._is_starting_replica():
@@ -705,7 +705,7 @@ class _GuestStep:
             return self._compare_and_swap(previous, None, Cause.RELINQUISH)
         if former and has_domain and local.pending_boots:  # the claim may be due to that host's storage
             if former.engine and not self._has_lasted("former owner has an engine", PROCESS_LIMIT):
-                return None  # its agent tests the volumes next
+                return None  # its agent stops the engine next, and the domain cannot resume before that
             has_domain = not former.awaits_storage
         if previous and former and (has_domain or is_ahead(former.position, local.pending_boots)):
             # The last report of a host that has just failed lasts for seconds, and shows an earlier term.
@@ -733,7 +733,7 @@ class _GuestStep:
         if not (former.volumes_work and former.stored and former.stored.record == self.record) or former.restored:
             return False
         would_not_boot = former.domain is DomainState.ABSENT and self.view.cluster.hosts[host].is_shutting_down
-        if would_not_boot or self.view.peers[host].powering_off:
+        if would_not_boot or former.engine or self.view.peers[host].powering_off:  # an engine has to end first
             return False
         is_same = former.base_generation == self.local.base_generation != ""  # otherwise one host was rolled back
         return is_same or is_ahead(former.position, self.local.pending_boots)
