@@ -432,11 +432,53 @@ def test_guest_on_failed_storage_boots_on_its_standby_whenever_its_engine_hangs(
     assert outcome(world, "thaw a engine") == ("serves", ["b: guest boots"])
 
 
-@pytest.mark.usefixtures("unkillable_engines")
 @pytest.mark.parametrize("fault", ["fails", "hangs"])
-def test_owner_with_failed_storage_and_a_hung_engine_keeps_its_standby_at_a_reboot(fault: str) -> None:
-    commands = f"wait 3; power-off b; storage a {fault}; freeze a engine; guest a reboot; wait 90; power-on b; wait 150"
-    assert outcome(Cluster(), f"{commands}; thaw a engine") == ("serves", ["b: guest boots"])
+@pytest.mark.parametrize("seconds", [2, 15], ids=["hung engine", "killed engine"])
+def test_owner_with_failed_storage_keeps_its_standby_during_a_blocked_reboot(fault: str, seconds: int) -> None:
+    reboot = "guest a reboot; freeze a guest; wait 90"
+    commands = f"wait 3; power-off b; storage a {fault}; freeze a engine; wait {seconds}; {reboot}; power-on b"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+@pytest.mark.parametrize("engine", ["freeze a engine", "kill a engine"])
+def test_owner_without_etcd_starts_no_engine_on_failed_storage(fault: str, engine: str) -> None:
+    commands = f"wait 3; cut a - all etcd; kill b secondary; storage a {fault}; {engine}"
+    assert outcome(Cluster(), commands) == ("serves", ["b: guest boots"])
+
+
+@pytest.mark.parametrize("fault", ["storage a fails", "storage a hangs; freeze a engine"])
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "toolstack b fails; wait 10; toolstack b works",
+        "until-standby-is promoting; kill b secondary",
+        "until-standby-is promoting; power-off b; wait 5; power-on b",
+    ],
+)
+def test_cluster_does_not_return_a_guest_to_failed_storage(fault: str, obstacle: str) -> None:
+    assert outcome(Cluster(), f"wait 3; {fault}; {obstacle}") == ("serves", ["b: guest boots"])
+
+
+def test_cluster_returns_a_guest_with_its_memory_to_storage_that_works_again() -> None:
+    commands = "wait 3; storage a hangs; until-standby-is promoting; kill b secondary; wait 20; storage a works"
+    assert outcome(Cluster(), commands) == ("serves", [])
+
+
+@pytest.mark.usefixtures("unkillable_engines")
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "kill b secondary; freeze a engine",
+        "toolstack b fails; freeze a engine; wait 20; toolstack b works",
+        "storage a hangs; freeze a engine; kill b secondary; wait 20; storage a works",
+        "kill b secondary; state-dir a dead; kill a engine",
+    ],
+)
+def test_guest_boots_on_its_standby_if_its_owner_cannot_replace_its_engine(commands: str) -> None:
+    world = Cluster()
+    apply_all(world, f"wait 3; {commands}; wait 150")
+    assert (world.history.count("b: guest boots"), world.history[-1]) == (1, "client: replies from b")
 
 
 @pytest.mark.usefixtures("unkillable_engines")

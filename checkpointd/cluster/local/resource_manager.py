@@ -224,6 +224,7 @@ class LocalHost:
         )
         self._volume_tests: Probes[str, volumes.VolumeTest] = Probes(STATUS_TIMEOUT * timeout_factor, wake)
         self._intact: set[str] = set()  # guests whose volumes have passed an inspection, which is too slow to repeat
+        self._suspect: set[str] = set()  # the guests whose last report had `awaits_storage`
         self._volume_reports = VolumeReports(self.records, timeout_factor, wake)
         self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
         self._copies = final_disks.CopyMonitor(self.records, STATUS_TIMEOUT * timeout_factor, wake, self._now)
@@ -291,6 +292,7 @@ class LocalHost:
                 guests[uuid] = report
             for uuid, result in self._test_volumes(guests).items():
                 guests[uuid] = _with_volume_test(guests[uuid], result)
+            self._suspect = {uuid for uuid, report in guests.items() if report.awaits_storage}
             for uuid, measured in self._volume_reports.observe(guests, self._now()).items():
                 guests[uuid] = replace(guests[uuid], volumes=measured)
             for uuid, copy in self._copies.reports(_stopped_guests(guests, state)).items():
@@ -387,7 +389,11 @@ class LocalHost:
         Return the results by UUID; None: the volumes have not responded yet.
         """
         test = partial(volumes.run_test, self.records, self._run_dir)
-        tested = [uuid for uuid, report in guests.items() if _needs_volume_test(report) and not self._is_booting(uuid)]
+        tested = [
+            uuid
+            for uuid, report in guests.items()
+            if _needs_volume_test(report, was_suspect=uuid in self._suspect) and not self._is_booting(uuid)
+        ]
         lost = {uuid for uuid in tested if _needs_inspection(guests[uuid])}
         results = self._volume_tests.run(
             {each: partial(test, each, must_boot=each in lost - self._intact) for each in tested}
@@ -1092,10 +1098,12 @@ def _process_of(entry: DaemonEntry) -> HostIdentity:
     return HostIdentity(boot_id(), entry.pid, entry.start_time)
 
 
-def _needs_volume_test(guest: GuestReport) -> bool:
+def _needs_volume_test(guest: GuestReport, *, was_suspect: bool) -> bool:
     """Return whether to test a guest's volumes here, to decide if another host should run it. A responsive engine tests
     them itself. Without one, they are tested if the guest may be relinquished to or by this host. They are also tested
     if this host is its owner, it has a standby, and it is unexpectedly down or its output is blocked.
+
+    `was_suspect`: the guest's previous report had `awaits_storage`. Only then are they tested during a reboot.
     """
     if guest.stored is None or guest.responsive_engine:
         return False
@@ -1108,8 +1116,7 @@ def _needs_volume_test(guest: GuestReport) -> bool:
         return guest.replica is None or guest.replica.state is ReplicaState.FAILED
     must_boot = guest.domain is DomainState.ABSENT and not guest.stored.record.is_stopped
     has_standby = guest.stored.record.standby is not None
-    # An unknown domain may be rebooting. Only a hung engine justifies a test then, because of the race above.
-    is_down = guest.domain is DomainState.ENDED or (guest.domain is DomainState.UNKNOWN and guest.engine is not None)
+    is_down = guest.domain is DomainState.ENDED or (guest.domain is DomainState.UNKNOWN and was_suspect)
     return has_standby and (must_boot or is_down or guest.output_blocked)
 
 

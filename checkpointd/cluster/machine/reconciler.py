@@ -478,8 +478,8 @@ class _GuestStep:
 
     def _claim_without_memory(self) -> a.Action | None:
         """Return a claim to boot the guest from this standby's disks, for want of a replica of its memory. The disks
-        must have every confirmed write, and the owner must be unreachable, or have lost the guest or its storage.
-        Otherwise None.
+        must have every confirmed write. The owner must be unreachable, have lost the guest or its storage, or be unable
+        to replace an engine that has failed. Otherwise None.
         """
         if not self.local.up_to_date or self.spec.desired is not Desired.RUNNING or self.is_shutting_down:
             return None
@@ -491,6 +491,8 @@ class _GuestStep:
         is_lost = owner.has_lost_guest if owner else self._has_lasted("owner unreachable", limit)
         if owner and owner.awaits_storage:
             is_lost |= self._has_lasted("owner without storage", STORAGE_LIMIT)
+        if owner and owner.output_blocked and not owner.responsive_engine:
+            is_lost |= self._has_lasted("owner without an engine", PROCESS_LIMIT)
         is_due = is_lost and self.view.local.secondary_ready  # which a won claim needs
         required = None
         if owner:
@@ -703,17 +705,31 @@ class _GuestStep:
             return a.CancelPromotion(self.uuid)
         if previous and is_returned:
             return self._compare_and_swap(previous, None, Cause.RELINQUISH)
-        if former and has_domain and local.pending_boots:  # the claim may be due to that host's storage
-            if former.engine and not self._has_lasted("former owner has an engine", PROCESS_LIMIT):
-                return None  # its agent stops the engine next, and the domain cannot resume before that
-            has_domain = not former.awaits_storage
-        if previous and former and (has_domain or is_ahead(former.position, local.pending_boots)):
+        can_resume = self._can_resume(previous, former) if previous and former and has_domain else False
+        if can_resume is None:
+            return None
+        if previous and former and (can_resume or is_ahead(former.position, local.pending_boots)):
             # The last report of a host that has just failed lasts for seconds, and shows an earlier term.
             is_recent = former.stored is not None and former.stored.record == self.record
             if not (is_recent or self._has_lasted("former owner reachable", PEER_GRACE)):
                 return None
             return self._compare_and_swap(previous, None, Cause.RELINQUISH)
         return self._compare_and_swap(self.view.host, None, Cause.BOOT)
+
+    def _can_resume(self, host: HostId, former: GuestReport) -> bool | None:
+        """Return whether a former owner that has the guest's domain could run it again. None: wait for its storage to
+        recover, or for its agent to stop its engine. A wrong True would outdate the only copy that can run.
+        """
+        has_adopted = former.stored is not None and former.stored.record == self.record
+        if former.awaits_storage or (self.view.peers[host].state_problem and not has_adopted):
+            # A claim without memory has already waited for that host.
+            is_late = self.local.pending_boots or self._has_lasted("former owner without storage", STORAGE_LIMIT)
+            return False if is_late else None
+        if former.responsive_engine and not self.local.pending_boots:
+            return True  # it reports working storage, and clients would notice a wait for its exit
+        if former.engine and not self._has_lasted("former owner has an engine", PROCESS_LIMIT):
+            return None
+        return former.engine is None or former.responsive_engine is not None
 
     def _is_start_blocked(self, *, loses_memory: bool) -> bool:
         """Return whether the start of a promoted guest hangs, or this host's storage has failed. The limits are those
@@ -987,7 +1003,9 @@ class _GuestStep:
         if self.obstacle:  # only acks can release the output now
             self.in_term.standby_failed = False
             self.memory.problem = self.obstacle
-            return a.StartEngine(self.uuid, self.spec) if runnable and (adopted or local.output_blocked) else None
+            # The session of a new engine would outdate a standby that has the only sound disks.
+            is_due = runnable and (adopted or local.output_blocked) and not local.storage_suspect
+            return a.StartEngine(self.uuid, self.spec) if is_due else None
         if self.in_term.engine_starts and runnable and not self.memory.attempts.has_failed_in_term:  # it was killed
             self.memory.attempts.failed(problems.engine_failed(name), self.now)
         # A new engine keeps the replica until a client waits. It could not tell that the guest has seen an I/O error.

@@ -227,6 +227,7 @@ class ClusterHost(Host):
         self._permit = False
         self._booting: DomainInfo | None = None  # the definition, during BootGuest
         self._end: EndReason | None = None  # of the last domain
+        self._was_suspect = False  # the last report had `awaits_storage`
 
     @property
     def engine_state(self) -> EngineState | None:
@@ -388,9 +389,10 @@ class ClusterHost(Host):
         )
         is_promoting = record.never_ran and record.cause is not Cause.BOOT
         is_modified = domain is None and self.copy_state is CopyState.MODIFIED and not is_promoting
-        if _needs_volume_test(guest):
+        if _needs_volume_test(guest, was_suspect=self._was_suspect):
             works, has_io_error = self.storage == "works" and not is_modified, domain is not None and domain.damaged
             guest = _with_volume_test(guest, VolumeTest(works=works, has_io_error=has_io_error))
+        self._was_suspect = guest.awaits_storage
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
             secondary_ready=ready,

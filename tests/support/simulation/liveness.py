@@ -198,6 +198,7 @@ class LivenessOracle:
         self._secondaries: dict[Host, object] = {}  # the processes at that sample
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
         self._left_behind: set[Host] = set()  # another has run the guest with open output since they were standbys
+        self._term, self._term_ns = 0, 0  # etcd's term at the last sample, and when it began
         self._sample()
 
     def check(self) -> str:
@@ -405,6 +406,9 @@ class LivenessOracle:
             if self._is_only_sound_copy(host):
                 world.log(f"{host} can no longer take over, although the owner's storage has failed")
                 self._wasted.append(host)
+        if isinstance(world, Cluster) and world.etcd.record.term != self._term:
+            self._wasted += self._returned_to_failed_storage(world)
+            self._term, self._term_ns = world.etcd.record.term, world.now
         self._since_ns |= {host: world.now for host in world.hosts if host not in standbys}
         unblocked = [host for host in world.hosts if host.domain and not (host.domain.buffering or host.domain.held)]
         self._left_behind = set(world.hosts if unblocked else self._left_behind) - {*standbys, *unblocked}
@@ -418,6 +422,15 @@ class LivenessOracle:
         self._wasted = [host for host in self._wasted if not self._is_unproven(host)]
         self._standbys, self._secondaries = standbys, {host: host.secondary for host in world.hosts}
         self._dropped = [host for host in self._dropped if host not in standbys and world.oracles.is_current(host.disk)]
+
+    def _returned_to_failed_storage(self, world: Cluster) -> list[Host]:
+        """Return the host, if any, that has just relinquished a current copy to storage that had failed earlier."""
+        owner, record = _owner(world), world.etcd.record
+        has_failed = owner.storage != "works" and self._term_ns - owner.storage_since_ns >= DETECTION_NS
+        if record.cause is not Cause.RELINQUISH or not has_failed:
+            return []
+        former = world.etcd.history[-2].owner
+        return [host for host in world.hosts if host.id == former and world.oracles.is_current(host.disk)]
 
     def _has_lost_secondary(self, host: Host) -> bool:
         return host.secondary is None or host.secondary is not self._secondaries[host]
