@@ -482,6 +482,20 @@ def test_guest_boots_on_its_standby_if_its_owner_cannot_replace_its_engine(comma
 
 
 @pytest.mark.usefixtures("unkillable_engines")
+def test_alternating_faults_of_a_former_owner_do_not_extend_the_wait_for_it() -> None:
+    world = Cluster()
+    apply_all(world, "wait 3; freeze a engine; until-standby-is promoting; kill b secondary")
+    apply_all(world, "storage a hangs; wait 4; storage a works; wait 15; " * 4)
+    assert "b: guest boots" in world.history
+
+
+def test_former_owner_on_its_reserve_of_space_resumes_the_guest_when_it_regains_etcd() -> None:
+    takeover = "kill b secondary; cut a - all; until b: owner in term 3"
+    commands = f"wait 3; state-dir a on-reserve; {takeover}; reconnect a - all agents; wait 5; reconnect a - all"
+    assert outcome(Cluster(), commands) == ("serves", [])
+
+
+@pytest.mark.usefixtures("unkillable_engines")
 @pytest.mark.parametrize("engine", ["wait 0", "kill a engine", "freeze a engine"])
 def test_standby_that_was_rolled_back_does_not_boot_beside_a_guest_on_failed_storage(engine: str) -> None:
     world = Cluster()

@@ -717,19 +717,21 @@ class _GuestStep:
         return self._compare_and_swap(self.view.host, None, Cause.BOOT)
 
     def _can_resume(self, host: HostId, former: GuestReport) -> bool | None:
-        """Return whether a former owner that has the guest's domain could run it again. None: wait for its storage to
-        recover, or for its agent to stop its engine. A wrong True would outdate the only copy that can run.
+        """Return whether a former owner that has the guest's domain could run it again; None: it may still recover.
+
+        That needs working storage, an agent that can adopt the next term, and no hung engine. A claim without memory
+        may be due to that storage, so the agent's own test is awaited, which begins when the engine has exited.
         """
+        peer, is_boot = self.view.peers[host], bool(self.local.pending_boots)
+        if former.awaits_storage and (is_boot or former.volumes_work):
+            return False  # the claim has already waited for that storage, or the guest has received an I/O error
         has_adopted = former.stored is not None and former.stored.record == self.record
-        if former.awaits_storage or (self.view.peers[host].state_problem and not has_adopted):
-            # A claim without memory has already waited for that host.
-            is_late = self.local.pending_boots or self._has_lasted("former owner without storage", STORAGE_LIMIT)
-            return False if is_late else None
-        if former.responsive_engine and not self.local.pending_boots:
-            return True  # it reports working storage, and clients would notice a wait for its exit
-        if former.engine and not self._has_lasted("former owner has an engine", PROCESS_LIMIT):
+        cannot_adopt = peer.state_problem is not None and not (has_adopted or peer.etcd_problem)
+        is_hung = former.engine is not None and former.responsive_engine is None
+        is_unfit = former.awaits_storage or cannot_adopt or is_hung
+        if (is_unfit or (is_boot and former.engine)) and not self._has_lasted("former owner is unfit", STORAGE_LIMIT):
             return None
-        return former.engine is None or former.responsive_engine is not None
+        return not is_unfit
 
     def _is_start_blocked(self, *, loses_memory: bool) -> bool:
         """Return whether the start of a promoted guest hangs, or this host's storage has failed. The limits are those
