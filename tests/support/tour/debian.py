@@ -28,7 +28,7 @@ UNUSED = """
     usr/share/perl/*/Unicode var/cache/debconf/*-old etc/systemd/system/timers.target.wants
 """
 BOOT_MODULES = ("xen-blkfront", "ext4")
-MODULES = (*BOOT_MODULES, "xen-netfront", "autofs4", "ata_piix", "8139cp", "xen_wdt", *VIRTIO_MODULES)
+MODULES = (*BOOT_MODULES, "xen-netfront", "autofs4", "ata_piix", "8139cp", "xen_wdt", "8021q", *VIRTIO_MODULES)
 FILE_SYSTEM = "5d1c0a52-77e1-4b0e-8f0a-2b6d9c3e7a10"  # its UUID, as in etc/fstab
 SECTOR = 512  # bytes
 PARTITION = 1 << 20  # bytes from the start of the disk; GRUB needs the gap
