@@ -1,4 +1,4 @@
-"""Checks what the documents cite, that their prose is wrapped, and that the reports are readable."""
+"""Checks the paths, symbols, tests and links that the documents cite, and that their prose is wrapped."""
 
 from __future__ import annotations
 
@@ -27,14 +27,6 @@ DIRECTORY_NAMES = {path.name for path in PATHS if path.is_dir()}
 DOCUMENTS = sorted(path for path in PATHS if path.suffix == ".md" and not path.is_symlink())
 COLUMNS = 100
 FRONT_PAGE_WORDS = 1100  # as counted by `wc -w`; about five minutes of reading
-LEAD_WORDS = 150  # before the first table of a report; it is then on the first screen
-NOT_IN_A_REPORT = {
-    r"\d+(?:\.\d+)?e[+-]\d+": "exponent notation",
-    r"\((\d[\d.,]*) to \1\)": "a spread without a difference",
-    r"\| (?:goal|target) \||\*\*missed\*\*": "an internal goal",
-    r"Not run on this version": "a section without a result",
-    r"(?m)^<!-- (.+): begin -->\s*<!-- \1: end -->": "an empty section",
-}
 
 
 @cache
@@ -106,15 +98,6 @@ def long_lines(document: Path) -> Iterator[str]:
             yield f"longer than {COLUMNS} columns: {line}"
 
 
-def wrong_module_list(document: Path) -> Iterator[str]:
-    """The design document of a role lists each module of that role."""
-    rows = dict(re.findall(r"^\| `([\w/]+)/` \| (.*)$", read(document), re.MULTILINE))
-    listed = {f"{directory}/{name}" for directory, row in rows.items() for name in re.findall(r"`(\w+\.py)`", row)}
-    present = {str(path.relative_to(ROOT)) for path in (ROOT / document.stem).rglob("[!_]*.py")}
-    for module in sorted(listed ^ present):
-        yield f"{'no such module' if module in listed else 'unlisted module'}: {module}"
-
-
 def untested_irreversible_steps(document: Path) -> Iterator[str]:
     section = read(document).partition("## Irreversible steps")[2].partition("\n## ")[0]
     rows = re.findall(r"^\|(?! Step |---).*$", section, re.MULTILINE)
@@ -145,35 +128,11 @@ def long_front_page(document: Path) -> Iterator[str]:
         yield f"{words} words, more than {FRONT_PAGE_WORDS}: move details to docs/"
 
 
-def report_findings(text: str) -> Iterator[str]:
-    """Yield what makes the text of a report hard to read or incomplete."""
-    text = re.sub(r"^```.*?^```$", "code", text, flags=re.MULTILINE | re.DOTALL)
-    for pattern, what in NOT_IN_A_REPORT.items():
-        yield from (f"{what}: {' '.join(found[0].split())}" for found in re.finditer(pattern, text))
-    for level, title, following in re.findall(r"^(#+) (.*)\n\s*(?=(#+) |\Z)", text, re.MULTILINE):
-        if len(following) <= len(level):
-            yield f"an empty section: {title}"
-    tables = re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE)
-    if not tables or len(text[: text.index(tables[0])].split()) > LEAD_WORDS:
-        yield f"no table within the first {LEAD_WORDS} words"
-    for table in tables:
-        for head, _, *cells in zip(*(line.split("|")[1:-1] for line in table.splitlines()), strict=False):
-            if not "".join(cells).strip():
-                yield f"an empty column: {head.strip()}"
-
-
-def unreadable_report(document: Path) -> Iterator[str]:
-    return report_findings(read(document))
-
-
 CHECKS = [
     *((document, check) for document in DOCUMENTS for check in (broken_citations, broken_links, long_lines)),
-    *((document, unreadable_report) for document in DOCUMENTS if document.parent == ROOT / "docs/reports"),
     (ROOT / "README.md", long_front_page),
     (ROOT / "SECURITY.md", untested_promises),
     (ROOT / "docs/README.md", unlisted_pages),
-    (ROOT / "docs/design/primary.md", wrong_module_list),
-    (ROOT / "docs/design/secondary.md", wrong_module_list),
     (ROOT / "docs/design/invariants.md", untested_irreversible_steps),
 ]
 

@@ -1,4 +1,4 @@
-"""The numbers, tables and origins of the reports, and the check of their form."""
+"""The numbers, tables and origins of the reports."""
 
 from __future__ import annotations
 
@@ -9,13 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docs.lint import report_findings
 from tests.support.docs.report import Origin, attributed_table
 from tests.support.docs.tables import named, quantity, span, table
 from tests.support.harness.prerequisites import skip_if
 from tests.support.measurement import host_info
-
-READABLE = "# Report\n\n## Results\n\n### One\n| a | b |\n|---|---|\n| 1e0fbbe8 | 2 s (1 to 3) |\n"
 
 
 @pytest.mark.parametrize(
@@ -83,21 +80,3 @@ def test_sources_at_a_commit_change_only_with_the_product(tmp_path: Path, monkey
         digests.append(host_info.sources_at(host_info.commit()))
     (tmp_path / "primary/a.py").write_text("changed")
     assert digests[0] == digests[1] != digests[2] != host_info.sources_at(host_info.commit())
-
-
-@pytest.mark.parametrize(
-    ("text", "finding"),
-    [
-        (READABLE + "It took 1.43e+03 ms.\n", "exponent notation: 1.43e+03"),
-        (READABLE + "It took 2.5 (2.5 to 2.5) s.\n", "a spread without a difference: (2.5 to 2.5)"),
-        (READABLE + "\n| a | goal |\n|---|---|\n| 1 | 2 |\n", "an internal goal: | goal |"),
-        (READABLE + "\n| a | b |\n|---|---|\n| 1 |  |\n", "an empty column: b"),
-        (READABLE + "## Two\n\n## Three\nText.\n", "an empty section: Two"),
-        (READABLE + "## Last\n", "an empty section: Last"),
-        (READABLE + "<!-- a: begin -->\n<!-- a: end -->\n", "an empty section: <!-- a: begin --> <!-- a: end -->"),
-        (READABLE + "Not run on this version.\n", "a section without a result: Not run on this version"),
-        ("Text. " * 200 + "\n" + READABLE, "no table within the first 150 words"),
-    ],
-)
-def test_lint_reports_only_the_planted_flaw(text: str, finding: str) -> None:
-    assert list(report_findings(text)) == [finding]
