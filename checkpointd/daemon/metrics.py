@@ -6,7 +6,7 @@ Epoch numbers and pfns are never labels, because they are unbounded. At ten epoc
 gauge samples one epoch in 150; counters and histograms cover all.
 
 The series of a guest's state are derived from its StatusSnapshot at each scrape. The others are set by a method here.
-A metric is stable only if an alert, a panel or a guide uses it (docs/reference/compatibility.md).
+A metric is stable only if stable_metrics.py lists it.
 """
 
 from __future__ import annotations

@@ -23,18 +23,16 @@ from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.history import Command, StateChange
 from checkpointd.daemon.metrics import Metrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
+from checkpointd.daemon.stable_metrics import STABLE_METRICS
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.problem import Problem
-from tests.support import ROOT
 from tests.support.docs.command_line import arguments_of, commands, full_parser
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 
 WIDTH = 100  # columns of prose
 SHARED_FROM = 3  # commands with the same argument; for fewer, repeating it is easier to read
-# The alerts, the dashboard and the guides. A metric that one of them names is stable.
-METRIC_USERS = ("deploy/prometheus/alerts.yml", "deploy/prometheus/consoles/*", "docs/guide/*.md")
 
 Argument = tuple[str, str]  # its syntax, such as "--timeout TIME", and its help
 
@@ -237,15 +235,8 @@ def toml(name: str, setting: Setting) -> str:
     return setting.default if setting.kind.toml is int else f'"{setting.default or placeholder}"'
 
 
-def stable_metrics() -> set[str]:
-    """Return the names of the metrics that an alert, a panel or a guide uses, without the suffix of a series."""
-    text = " ".join(path.read_text(encoding="utf-8") for pattern in METRIC_USERS for path in ROOT.glob(pattern))
-    return set(re.findall(r"\b(checkpointd_\w+?)(?:_total|_info|_bucket|_sum|_count)?\b", text))
-
-
 def metrics() -> Iterator[str]:
     """Yield a table for each set of roles, with the stable metrics that exactly those export."""
-    stable = stable_metrics()
     secondary = SecondaryMetrics([*SecondaryState])
     secondary.domain(UUID)
     roles: dict[str, Metrics] = {
@@ -256,7 +247,7 @@ def metrics() -> Iterator[str]:
     exporters = defaultdict(list)
     for role, made in roles.items():
         for family in made.registry.collect():
-            if family.name.removesuffix("_info") in stable:
+            if family.name.removeprefix("checkpointd_").removesuffix("_info") in STABLE_METRICS:
                 exporters[metric(family)].append(role)
     for group in sorted(dict.fromkeys(map(tuple, exporters.values())), key=len, reverse=True):
         title = "every daemon" if len(group) == len(roles) else " and ".join(f"the {role}" for role in group)

@@ -11,6 +11,7 @@ from checkpointd.admin.daemons import DaemonStatus
 from checkpointd.admin.status import Status
 from checkpointd.cluster import summary
 from checkpointd.daemon import status
+from checkpointd.daemon.stable_metrics import STABLE_METRICS
 from tests.support import ROOT
 
 GUIDES = " ".join(path.read_text(encoding="utf-8") for path in (ROOT / "docs" / "guide").glob("*.md"))
@@ -29,9 +30,16 @@ def test_guides_name_no_diagnostic_status_field() -> None:
     assert diagnostic & set(re.findall(r"\w+", GUIDES)) == set()
 
 
-def test_reference_lists_exactly_the_metrics_of_alerts_panels_and_guides() -> None:
-    users = (ROOT / "deploy/prometheus/alerts.yml", ROOT / "deploy/grafana/checkpointd.json")
-    text = " ".join([GUIDES, *(path.read_text(encoding="utf-8") for path in users)])
-    used = set(re.findall(r"\b(checkpointd_\w+?)(?:_bucket|_sum|_count)?\b", text))
+def metrics_in(text: str) -> set[str]:
+    return set(re.findall(r"\bcheckpointd_(\w+?)(?:_total|_info|_bucket|_sum|_count)?\b", text))
+
+
+def test_alerts_and_panels_use_only_stable_metrics() -> None:
+    files = (ROOT / "deploy/prometheus/alerts.yml", ROOT / "deploy/grafana/checkpointd.json")
+    assert metrics_in(" ".join(path.read_text(encoding="utf-8") for path in files)) - STABLE_METRICS == set()
+
+
+def test_each_stable_metric_is_exported() -> None:
+    """The reference is generated from the metrics that the daemons export."""
     reference = (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8")
-    assert set(re.findall(r"^\| `(checkpointd_\w+)", reference, re.MULTILINE)) == used
+    assert metrics_in(" ".join(re.findall(r"^\| `(checkpointd_\w+)", reference, re.MULTILINE))) == STABLE_METRICS
