@@ -1,6 +1,6 @@
-"""Settings that pyproject.toml cannot express: the cffi modules, the interposer, and the abi3 tag of the wheel."""
+"""Settings that pyproject.toml cannot express: the cffi modules, the interposer, the wheel's tag and the licence."""
 
-from setuptools import Extension, setup
+from setuptools import Distribution, Extension, setup
 from setuptools.command.build_ext import build_ext
 
 XEN, NATIVE = "checkpointd/hypervisor/xen/csrc", "checkpointd/native/csrc"
@@ -13,6 +13,9 @@ INTERPOSER = Extension(
     extra_compile_args=["-O2", "-std=gnu11", "-Wall", "-Wextra", "-D_GNU_SOURCE"],
     extra_link_args=["-pthread", "-ldl"],
 )
+# No form of `license` in pyproject.toml suits every setuptools: Debian 12's accepts only a table, and current ones only
+# an SPDX expression (PEP 639).
+LICENSE_FIELD = "license_expression" if hasattr(Distribution().metadata, "license_expression") else "license"
 
 
 class BuildExtensions(build_ext):
@@ -31,4 +34,5 @@ setup(
         "checkpointd/hypervisor/xen/csrc/build_xen.py:ffi",
     ],
     options={"bdist_wheel": {"py_limited_api": "cp311"}},
+    **{LICENSE_FIELD: "LGPL-2.1-or-later"},
 )

@@ -5,4 +5,4 @@ See docs/design/overview.md for the components, and docs/design/invariants.md fo
 
 from __future__ import annotations
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -31,6 +32,7 @@ def build(kind: str, source: Path, into: Path) -> Path:
         timeout=BUILD_TIMEOUT,
     )
     assert built.returncode == 0, built.stdout + built.stderr
+    assert "DeprecationWarning" not in built.stderr, "a later setuptools would fail"
     (made,) = into.iterdir()
     return made
 
@@ -94,6 +96,10 @@ def check_contents(wheel: Path) -> None:
         names = {name for name in archive.namelist() if ".dist-info/" not in name}
         entry_points = next(name for name in archive.namelist() if name.endswith("entry_points.txt"))
         assert b"checkpointd = checkpointd.cli.main:main" in archive.read(entry_points)
+        metadata = archive.read(entry_points.replace("entry_points.txt", "METADATA")).decode()
+    assert re.search(
+        r"^License(-Expression)?: LGPL-2.1-or-later\n(.+\n)*License-File: LICENSE$", metadata, re.MULTILINE
+    )
     assert {"checkpointd/py.typed", "checkpointd/primary/service.py", "checkpointd/runbook.md"} <= names
     assert {name for name in names if name.endswith(".so")} == {
         "checkpointd/_native.abi3.so",
