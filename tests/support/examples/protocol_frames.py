@@ -5,7 +5,6 @@ A recording is made once, when its protocol version is introduced, and is never 
 
 from __future__ import annotations
 
-import json
 import struct
 
 from checkpointd.devices.block.regions import RegionSet
@@ -21,6 +20,7 @@ from checkpointd.wire import versions
 from checkpointd.wire.frames import AUDIT_ENTRY, UNCHANGED_ENTRY, Header, Kind, OutputAck, PartEnd, pack_message, seal
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support import DATA
+from tests.support.examples.recordings import record
 
 RECORDINGS = DATA / "protocol"
 SESSION, TERM = 0x1122334455667788, 5
@@ -151,6 +151,10 @@ def frames(version: int) -> dict[str, list[str]]:
     return found
 
 
-if __name__ == "__main__":
+def main() -> None:
     newest = versions.SUPPORTED.newest
-    (RECORDINGS / f"{newest}.json").write_text(json.dumps(frames(newest), indent=1) + "\n", encoding="ascii")
+    record(RECORDINGS / f"{newest}.json", frames(newest))
+
+
+if __name__ == "__main__":
+    main()

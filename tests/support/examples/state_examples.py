@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 import tempfile
 from dataclasses import replace
 from pathlib import Path
@@ -28,9 +27,10 @@ from checkpointd.util import codec, state_file
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.fitness import Resource
 from checkpointd.util.problem import Problem
-from tests.support import ROOT
+from tests.support import DATA
+from tests.support.examples.recordings import record
 
-RECORDINGS = ROOT / "tests/support/data/state"
+RECORDINGS = DATA / "state"
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 FILE_ID = "12:34"
 
@@ -144,8 +144,15 @@ def _written(state_dir: Path) -> dict[str, bytes]:
     }
 
 
-if __name__ == "__main__":
+def texts() -> dict[str, str]:
+    """Return each example as this release writes it, by its name or its key in etcd."""
     with tempfile.TemporaryDirectory() as directory:
-        texts = {name: data.decode("ascii") for name, data in _written(Path(directory)).items()}
-    with (RECORDINGS / f"{state_file.VERSION}.json").open("x", encoding="ascii") as file:
-        file.write(json.dumps(texts, indent=1) + "\n")
+        return {name: data.decode("ascii") for name, data in _written(Path(directory)).items()}
+
+
+def main() -> None:
+    record(RECORDINGS / f"{state_file.VERSION}.json", texts())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,4 @@
-"""The recorded state of this version and of the previous one stays readable (docs/reference/compatibility.md)."""
+"""The recorded state of every version stays readable (docs/reference/compatibility.md)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import state_file
 from tests.support.examples import state_examples as examples
 
-pytestmark = pytest.mark.parametrize("version", range(max(state_file.VERSION - 1, 1), state_file.VERSION + 1))
+EVERY_VERSION = pytest.mark.parametrize("version", range(1, state_file.VERSION + 1))
 
 
 def recorded(version: int) -> dict[str, bytes]:
@@ -23,6 +23,12 @@ def recorded(version: int) -> dict[str, bytes]:
     return {name: text.encode() for name, text in texts.items()}
 
 
+def test_state_is_written_as_recorded() -> None:
+    """If this fails, a format has changed without a new version. See CONTRIBUTING.md."""
+    assert {name: text.encode() for name, text in examples.texts().items()} == recorded(state_file.VERSION)
+
+
+@EVERY_VERSION
 def test_recorded_files_are_read(version: int, tmp_path: Path) -> None:
     files = recorded(version)
     for name, path in {"ownership": f"guests/{examples.UUID}.json", "membership": "cluster/membership.json"}.items():
@@ -35,6 +41,7 @@ def test_recorded_files_are_read(version: int, tmp_path: Path) -> None:
         assert state_file.loads(cls, files[name], name) == value
 
 
+@EVERY_VERSION
 def test_recorded_etcd_values_are_read(version: int) -> None:
     values = recorded(version)
     assert decode_state(values) == examples.CLUSTER
