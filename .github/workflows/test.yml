@@ -36,6 +36,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the upgrade tests build the previous release
       - run: deploy/demo
       - run: deploy/test
       - run: deploy/test --all --jitter
