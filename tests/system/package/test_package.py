@@ -159,14 +159,11 @@ def test_cluster_commands_name_missing_packages_and_work_with_debians(debian: Pa
     assert "alpha joined (1 host)" in inside(debian, script, isolated=True)
 
 
-def test_package_has_agent_unit_runbook_and_manual_pages(package: Path) -> None:
+def test_package_has_units_runbook_and_manual_pages(package: Path) -> None:
     files = run("dpkg-deb", "--contents", package)
     pages = (f"man8/checkpointd-{command}.8.gz" for command in ("agent", "cluster", "protect", "switchover", "drain"))
-    assert [
-        name
-        for name in ("system/checkpointd.service", "consoles/checkpointd-runbook.html", *pages)
-        if name not in files
-    ] == []
+    units = (f"system/{path.name}" for path in (ROOT / "deploy/systemd").iterdir())
+    assert [name for name in (*units, "consoles/checkpointd-runbook.html", *pages) if name not in files] == []
 
 
 def test_package_has_the_interposer_only_where_its_script_finds_it(package: Path) -> None:
@@ -192,4 +189,8 @@ def test_upgrade_keeps_daemons_running_and_failover_works(debian: Path, later: P
     output = inside(debian, UPGRADE.read_text(), isolated=True)
     assert "me 2 2 ok 1 42" in output, output
     asked = (debian / "systemctl").read_text().splitlines()
-    assert asked == ["--system daemon-reload"], "the package must not stop, start or restart a daemon"
+    assert asked == [
+        "--system daemon-reload",
+        "--quiet is-active multi-user.target",
+        "start --job-mode=ignore-dependencies before-checkpointd.target",
+    ], "the package must not stop, start or restart a daemon"

@@ -105,10 +105,11 @@ def test_last_error_is_the_daemons_message(services: SystemdServices, tmp_path: 
 
 
 def test_agent_stops_before_what_a_drain_needs() -> None:
-    agent = (UNITS / "checkpointd.service").read_text()
-    (after,) = re.findall(r"^After=(.*)$", agent, re.MULTILINE)
-    assert {SECONDARY.unit, "xendomains.service", "etcd.service"} <= set(after.split())
-    assert "\nBefore=checkpointd.service\n" in (UNITS / "checkpointd-primary@.service").read_text()
+    agent, target = (UNITS / "checkpointd.service").read_text(), "before-checkpointd.target"
+    assert re.findall(r"^After=.*$", agent, re.MULTILINE) == [f"After={target}"]
+    after = " ".join(re.findall(r"^After=(.*)$", (UNITS / target).read_text(), re.MULTILINE))
+    assert {SECONDARY.unit, "xendomains.service", "etcd.service", "basic.target"} <= set(after.split())
+    assert f"\nBefore={target}\n" in (UNITS / "checkpointd-primary@.service").read_text()
     for unit in UNITS.glob("*.service"):  # these would stop a daemon with the agent
         assert not re.search(r"^(PartOf|BindsTo|Requires)=", unit.read_text(), re.MULTILINE)
 
