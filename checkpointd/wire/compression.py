@@ -18,8 +18,8 @@ _NAME: Final = "COMPRESSED"
 # 3 in half the time. Negative levels are not much faster, and save a quarter less.
 LEVEL: Final = 1
 # The kinds that may be compressed, and their levels. The level for WRITES finds only long matches, such as the unused
-# part of a block. Higher ones cost more than the encryption that they save (docs/reports/performance.md, "Disk
-# writes").
+# part of a block. Higher ones cost more than the encryption that they save: with encryption, a byte of PostgreSQL's
+# write-ahead log takes 39 instructions at this level, 49 at level 1, and 40 uncompressed.
 LEVELS: Final = {Kind.PAGES: LEVEL, Kind.DELTAS: LEVEL, Kind.WRITES: -20}
 
 

@@ -59,7 +59,7 @@ def run(
         stolen[name] = steal_time.share
         progress(f"  {report.stolen_text(stolen[name])}")
         if args.record:
-            origin = reports.Origin.here(host.commit, table=reports.sections(reports.PERFORMANCE)[name])
-            reports.record(reports.PERFORMANCE, name, [origin], report.as_markdown(results[name], stolen[name]))
+            text = report.as_markdown(results[name], stolen[name])
+            reports.record_benchmark(name, text, f"deploy/bench {name}", host.commit)
     if args.json:
         output(json.dumps(report.as_json(results, host, stolen)))

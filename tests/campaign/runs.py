@@ -1,4 +1,4 @@
-"""One run of a campaign: its time limit, its counts, and its section of docs/reports/campaigns.md."""
+"""One run of a campaign: its time limit, its counts, and its row of docs/reports/evidence.md."""
 
 from __future__ import annotations
 
@@ -21,14 +21,13 @@ from typing import Any, Self, TypeVar
 import pytest
 
 from tests.support import ROOT
-from tests.support.docs import report
+from tests.support.docs import evidence, report
 from tests.support.docs.tables import number
 from tests.support.measurement.host_info import commit
 from tests.support.rigs.machines import WITH_PARENT
 
 OPTIONS_VARIABLE = "CAMPAIGN_OPTIONS"  # Options as JSON; unlike pytest's arguments, it reaches a test in a box
 CLEAN_ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}  # with the product's timeouts
-LONG_LINE, LARGEST = 20, 10  # the report reduces a line with more counts than the first number to the second
 _Round = TypeVar("_Round")
 
 
@@ -42,35 +41,29 @@ class Options:
     only: str = ""
 
 
-def record(
-    name: str, version: str, seconds: float, *, result: str, rounds: str, seeds: str = "", text: str = ""
-) -> None:
-    """Replace a campaign's row of the report, and its section if there is `text`. `version`: commit() at its start."""
-    usage = {"seeds": seeds, "minutes": number(seconds / 60), "load": f"{os.getloadavg()[0]:.0f}"}
-    origin = report.Origin.here(version, campaign=name, result=result, rounds=rounds, **usage)
-    report.record(report.CAMPAIGNS, name, [origin], text)
+def record(name: str, version: str, seconds: float, *, result: str, rounds: str, **more: object) -> None:
+    """Replace a campaign's latest run, and its row of the report. `version`: commit() at its start."""
+    usage = {"minutes": number(seconds / 60), "load": f"{os.getloadavg()[0]:.0f}"}
+    run = {**report.origin(version), "result": result, "rounds": rounds, **usage, "counts": {}, **more}
+    evidence.record(evidence.CAMPAIGNS, name, run)
 
 
-def count_lines(lines: Mapping[str, Counter[str]], *, shorten: bool) -> str:
-    """Return a Markdown list with the counts of each line. `shorten`: omit the smaller counts of a long line."""
-    text = ""
-    for line, counts in lines.items():
-        shown = counts.most_common(LARGEST) if shorten and len(counts) > LONG_LINE else list(counts.items())
-        words = [f"{name} {count:,}" for name, count in shown]
-        words += [f"and {len(counts) - len(shown)} rarer kinds"] * (len(shown) < len(counts))
-        text += f"- {line}: {'; '.join(words) or 'none'}.\n"
-    return text
+def count_lines(lines: Mapping[str, Counter[str]]) -> str:
+    """Return a Markdown list with the counts of each line."""
+    words = {line: "; ".join(f"{name} {count:,}" for name, count in counts.items()) for line, counts in lines.items()}
+    return "".join(f"- {line}: {text or 'none'}.\n" for line, text in words.items())
 
 
 class Run:
-    """The `with` block of a campaign. Its end writes the section, also after an error, and fails for any violation."""
+    """The `with` block of a campaign. Its end records the run, also after an error, and fails for any violation."""
 
-    def __init__(self, section: str) -> None:
+    def __init__(self, name: str) -> None:
+        assert name in evidence.CATALOGUE, "Describe the campaign in tests/support/docs/evidence.py."
         self.options = Options(**json.loads(os.environ[OPTIONS_VARIABLE]))
-        self.counts: dict[str, Counter[str]] = defaultdict(Counter)  # by line of the report
+        self.counts: dict[str, Counter[str]] = defaultdict(Counter)  # by line of the output
         self.details = ""  # Markdown after the counts
         self.violations: list[str] = []
-        self._section, self._commit, self._began = section, commit(), time.monotonic()
+        self._name, self._commit, self._began = name, commit(), time.monotonic()
         self._seeds = str(self.options.seed)
 
     @property
@@ -139,7 +132,7 @@ class Run:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        sys.stdout.write(count_lines(self.counts, shorten=False) + self.details)
+        sys.stdout.write(count_lines(self.counts) + self.details)
         if not self.options.only and not isinstance(error, pytest.skip.Exception | KeyboardInterrupt):
             self._report(failed=bool(error or self.violations))
         if self.violations:
@@ -150,13 +143,13 @@ class Run:
         rounds = lines.pop("Rounds", Counter())
         result = "**failed**" + f" in {rounds['failed']:,}" * bool(rounds["failed"]) if failed else "passed"
         reached = f"{rounds['passed'] + rounds['failed']:,}" + f" of {rounds.total():,}" * bool(rounds["not run"])
-        parts = filter(None, [count_lines(lines, shorten=True), self.details])
         record(
-            self._section,
+            self._name,
             self._commit,
             time.monotonic() - self._began,
             result=result,
             rounds=reached if rounds else "",
             seeds=self._seeds,
-            text="\n".join(parts) or "The run ended before it had counted anything.\n",
+            counts=lines,
+            details=self.details,
         )

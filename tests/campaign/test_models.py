@@ -58,7 +58,7 @@ def test_models_with_random_examples_keep_their_invariants() -> None:
                 for model in models:
                     chosen = settings(model.TestCase.settings, derandomize=False, database=None, max_examples=BATCH)
                     run_state_machine_as_test(model, settings=chosen)
-                    run.counts["Examples"][f"`{name}`"] += BATCH
+                    run.counts["Examples"][name] += BATCH
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -52,9 +52,8 @@ def measure(hosts: trials.Hosts, cases: Sequence[Case], output: Path) -> int:
 def record(output: Path, remarks: str) -> None:
     """Replace those tables of the performance report for which `output` has trials. `remarks` follow each."""
     for name, (text, origins) in results.tables(output).items():
-        title, several = report.sections(report.PERFORMANCE)[name], len({guest for guest, _ in origins}) > 1
-        rows = [report.Origin.here(commit, table=title + f": {guest}" * several) for guest, commit in origins]
-        report.record(report.PERFORMANCE, name, rows, text + f"\n{remarks}" * bool(remarks))
+        commits = " and ".join(dict.fromkeys(commit for _, commit in origins))
+        report.record_benchmark(name, text + f"\n{remarks}" * bool(remarks), "deploy/lab bench", commits)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""Enters the commands of the README's "Try it" as printed, and follows the advice of the errors on that path."""
+"""Enters the README's demo and the tutorial's shortest form as printed, and follows the advice of the errors there."""
 
 from __future__ import annotations
 
@@ -35,9 +35,14 @@ def terminal(short_tmp_path: Path) -> Iterator[Terminal]:
         yield made
 
 
+def transcript_in(page: str, heading: str) -> str:
+    section = (ROOT / page).read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return "".join(re.findall(r"^```\w*\n(.*?)^```$", section, re.MULTILINE | re.DOTALL))
+
+
 def test_try_it_prints_documented_output_up_to_a_failover(terminal: Terminal) -> None:
-    section = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Try it\n")[2].partition("\n## ")[0]
-    transcript = "".join(re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL))
+    transcript = transcript_in("README.md", "Try it") + transcript_in("docs/guide/tutorial.md", "The shortest form")
+    assert transcript.startswith("$ deploy/demo\n")
     assert re.search(rf"\$ checkpointd secondary &.*\$ {PRIMARY} &.*Failed over", transcript, re.DOTALL)
     for line in transcript.splitlines():
         if line.startswith("$ "):

@@ -25,6 +25,7 @@ VARIABLE = re.compile(r"\bvm\b|\d+(?:ms|us|s)\b|(?<=epoch 1000)\d{3}|(?<=epoch )
 def script_and_output() -> tuple[list[str], list[str]]:
     """Return the tutorial's commands, except those that set up the terminal, and each output that it shows."""
     text = TUTORIAL.read_text(encoding="utf-8").partition("\n## Protect the guest\n")[2]
+    text = text.partition("\n## The shortest form\n")[0]  # test_readme.py enters that after the demo
     script, outputs = [PRELUDE], []
     for language, block in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         if language == "text":

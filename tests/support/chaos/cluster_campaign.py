@@ -1,4 +1,4 @@
-"""One seed of the cluster campaign (docs/reports/campaigns.md).
+"""One seed of the cluster campaign (docs/design/campaigns.md).
 
     python -m tests.support.chaos.cluster_campaign DIRECTORY --seed 1 --faults 50
 

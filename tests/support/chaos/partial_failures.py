@@ -1,4 +1,4 @@
-"""Injects partial failures into clusters, and verifies what `protected` promises (docs/reports/campaigns.md).
+"""Injects partial failures into clusters, and verifies what `protected` promises (docs/design/campaigns.md).
 
     python -m tests.support.chaos.partial_failures DIRECTORY --seed 1 17 18 owner-uplink-down
 

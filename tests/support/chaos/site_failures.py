@@ -1,4 +1,4 @@
-"""One configuration of the campaign of site failures (docs/reports/campaigns.md).
+"""One configuration of the campaign of site failures (docs/design/campaigns.md).
 
     python -m tests.support.chaos.site_failures DIRECTORY pair remus --seed 1 --rounds 25
 

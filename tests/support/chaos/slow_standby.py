@@ -1,4 +1,4 @@
-"""One seed of the campaign with a slow standby (docs/reports/campaigns.md).
+"""One seed of the campaign with a slow standby (docs/design/campaigns.md).
 
     python -m tests.support.chaos.slow_standby DIRECTORY --seed 1 --rounds 5
 

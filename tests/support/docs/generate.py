@@ -6,13 +6,14 @@ import re
 import sys
 import textwrap
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 from checkpointd.daemon import runbook
 from checkpointd.util.problem_codes import CODES_BY_SECTION
 from tests.support import ROOT
-from tests.support.docs import report
+from tests.support.docs import evidence, report
+from tests.support.tour import results
+from tests.support.tour.site import HOST_CONFIGS
 
 
 def from_reference(what: str) -> Callable[[], str]:
@@ -40,11 +41,24 @@ def runbook_with_codes() -> str:
     return text
 
 
+def evidence_report() -> str:
+    """Return the evidence report, with its tables generated from the recorded runs and the tour's results."""
+    tours = {name: text for cpus in HOST_CONFIGS for name, text in results.evidence_sections(cpus).items()}
+    return report.with_sections(report.EVIDENCE, evidence.sections() | tours)
+
+
+def performance_report() -> str:
+    """Return the performance report, with the sections that the data files determine. A benchmark writes its own."""
+    contents = results.performance_sections() | {report.INDEX: report.benchmark_index()}
+    return report.with_sections(report.PERFORMANCE, contents)
+
+
 GENERATORS: dict[str, Callable[[], str]] = {
     "docs/reference/commands.md": from_reference("page"),
     "deploy/checkpointd.toml": from_reference("example"),
     "docs/reference/runbook.md": runbook_with_codes,
-    **{f"docs/reports/{name}.md": partial(report.with_index, name) for name in report.REPORTS},
+    "docs/reports/evidence.md": evidence_report,
+    "docs/reports/performance.md": performance_report,
 }
 
 

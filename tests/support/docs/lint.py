@@ -26,7 +26,7 @@ PATHS = [
 DIRECTORY_NAMES = {path.name for path in PATHS if path.is_dir()}
 DOCUMENTS = sorted(path for path in PATHS if path.suffix == ".md" and not path.is_symlink())
 COLUMNS = 100
-FRONT_PAGE_WORDS = 1100  # as counted by `wc -w`; about five minutes of reading
+FRONT_PAGE_WORDS = 900  # as counted by `wc -w`; about four minutes of reading
 
 
 @cache

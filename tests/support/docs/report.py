@@ -1,7 +1,4 @@
-"""Writes results to the marked sections of the documents in docs/reports, and their origins to runs.json there.
-
-Each report has an *index*: a section that is generated from runs.json, and names the commit and the machine.
-"""
+"""Stores the results of benchmarks and long tests in docs/reports/runs.json, and edits the reports' marked sections."""
 
 from __future__ import annotations
 
@@ -9,57 +6,56 @@ import fcntl
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from tests.support import ROOT
 from tests.support.docs.tables import anchor, table
 from tests.support.measurement.host_info import host_info, sources_at
 
 DIRECTORY = ROOT / "docs/reports"
-REPORTS = CAMPAIGNS, LAB, PERFORMANCE = "campaigns", "lab", "performance"
-INDEX = "index"  # the name of that section
+EVIDENCE, PERFORMANCE = "evidence", "performance"  # the reports with marked sections
+INDEX = "index"  # the section of the performance report that has the command and the machine of each table
+
+Run = dict[str, Any]  # a JSON object
 
 
-@dataclass(frozen=True, slots=True)
-class Origin:
-    """Where a result was measured, and its row of the index."""
-
-    commit: str
-    sources: str  # equal for all commits with the same product sources
-    machine: str = ""
-    cells: Mapping[str, str] = field(default_factory=dict)  # by column
-
-    @classmethod
-    def here(cls, commit: str, **cells: str) -> Origin:
-        """Describe a result of this machine. `commit`: that of the checkout at the start of the run."""
-        this = host_info()
-        processor = re.sub(r"\((?:R|TM)\)| Processor", "", this.processor)
-        return cls(commit or "unknown", sources_at(commit), f"{processor}, {this.cores} cores", cells)
+def origin(commit: str) -> Run:
+    """Return the fields that attribute a result to this machine, and to the commit at the start of its run."""
+    this = host_info()
+    processor = re.sub(r"\((?:R|TM)\)| Processor", "", this.processor)
+    return {"commit": commit or "unknown", "sources": sources_at(commit), "machine": f"{processor}, {this.cores} cores"}
 
 
-def attributed_table(origins: Sequence[Origin]) -> str:
-    """Return a table of the origins' cells. The commit and the machine are columns only if they differ between rows.
+def runs(kind: str) -> dict[str, Run]:
+    """Return the latest run of each benchmark, campaign or test of one kind, by its name."""
+    return {key.partition("/")[2]: run for key, run in _load().items() if key.startswith(f"{kind}/")}
 
-    Otherwise a sentence names them. A table with a single column is omitted.
-    """
-    heads = list(dict.fromkeys(head for each in origins for head in each.cells))
-    rows = [[each.cells.get(head, "") for head in heads] for each in origins]
-    measured, sentences = [each for each in origins if each.commit], []
-    if len({each.sources for each in measured}) == 1:
-        commits = sorted((each.commit for each in measured), key=len)  # one without local changes comes first
-        others = ", or from one with the same product sources" * (len(set(commits)) > 1)
-        sentences.append(f"These results are from commit {commits[0]}{others}.")
-    else:
-        heads, rows = [*heads, "commit"], [[*row, each.commit] for row, each in zip(rows, origins, strict=True)]
-    if len(machines := {each.machine for each in measured}) > 1:
-        heads, rows = [*heads, "machine"], [[*row, each.machine] for row, each in zip(rows, origins, strict=True)]
-    elif any(machines):
-        sentences.append(f"Machine: {machines.pop()}.")
-    parts = [table(heads, rows) * (len(heads) > 1), "".join(f"{sentence}\n" for sentence in sentences)]
-    return "\n".join(filter(None, parts))
+
+def store(kind: str, name: str, run: Run) -> None:
+    """Replace a run. Each has one line of the file, so that the results of two branches merge."""
+    with _locked():
+        lines = (f"{json.dumps(key)}: {json.dumps(each)}" for key, each in (_load() | {f"{kind}/{name}": run}).items())
+        (DIRECTORY / "runs.json").write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
+
+
+def record_benchmark(name: str, text: str, command: str, commit: str) -> None:
+    """Replace a table of the performance report with `text`, and store its origin."""
+    store(PERFORMANCE, name, {**origin(commit), "command": command})
+    write_sections(PERFORMANCE, {name: text, INDEX: benchmark_index()})
+
+
+def benchmark_index() -> str:
+    """Return the command and the machine of each recorded table, in the order of the performance report."""
+    found = runs(PERFORMANCE)
+    rows = [
+        (f"[{heading}](#{anchor(heading)})", f"`{found[name]['command']}`", found[name]["machine"])
+        for name, heading in sections(PERFORMANCE).items()
+        if name in found
+    ]
+    return table(("table", "command", "machine"), rows)
 
 
 def sections(report: str) -> dict[str, str]:
@@ -72,44 +68,23 @@ def sections(report: str) -> dict[str, str]:
     return found
 
 
-def read_section(report: str, name: str) -> str:
-    """Return the text between the markers of a section."""
-    return _split(report, name)[1]
+def with_sections(report: str, contents: Mapping[str, str]) -> str:
+    """Return the whole report, with these contents between the markers of the named sections."""
+    text = _read(report)
+    for name, content in contents.items():
+        begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
+        head, found, rest = text.partition(begin)
+        _, ends, tail = rest.partition(end)
+        assert found, f"{_path(report)} has no section {name}"
+        assert ends, f"the section {name} of {_path(report)} has no end"
+        text = head + begin + content + end + tail
+    return text
 
 
-def write_section(report: str, name: str, text: str) -> None:
-    """Replace the content of a section that names its own origin."""
+def write_sections(report: str, contents: Mapping[str, str]) -> None:
+    """Replace the contents of the named sections."""
     with _locked():
-        _write(report, name, text)
-
-
-def record(report: str, name: str, origins: Sequence[Origin], text: str = "") -> None:
-    """Replace the origins of the result `name`, and update the index. `text`, if any, replaces its section."""
-    with _locked():
-        if text:
-            _write(report, name, text)
-        stored = _load() | {f"{report}/{name}": list(origins)}
-        lines = (f"{json.dumps(key)}: {json.dumps([asdict(each) for each in found])}" for key, found in stored.items())
-        (DIRECTORY / "runs.json").write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
-        _write(report, INDEX, index(report))
-
-
-def index(report: str) -> str:
-    """Return the index of a report. The first cell of a result that has a section links to it."""
-    origins, marked = [], sections(report)
-    for key, found in _load().items():
-        document, _, name = key.partition("/")
-        for each in found * (document == report):
-            head, text = next(iter(each.cells.items()))
-            cells = {**each.cells, head: f"[{text}](#{anchor(marked[name])})" if name in marked else text}
-            origins.append(replace(each, cells=cells))
-    return attributed_table(origins)
-
-
-def with_index(report: str) -> str:
-    """Return the whole report, with its index up to date."""
-    before, _, after = _split(report, INDEX)
-    return before + index(report) + after
+        _path(report).write_text(with_sections(report, contents), encoding="utf-8")
 
 
 @contextmanager
@@ -123,9 +98,8 @@ def _locked() -> Iterator[None]:
         os.close(directory)
 
 
-def _load() -> dict[str, list[Origin]]:
-    stored = json.loads((DIRECTORY / "runs.json").read_text(encoding="utf-8"))
-    return {key: [Origin(**fields) for fields in found] for key, found in stored.items()}
+def _load() -> dict[str, Run]:
+    return dict(json.loads((DIRECTORY / "runs.json").read_text(encoding="utf-8")))
 
 
 def _path(report: str) -> Path:
@@ -134,18 +108,3 @@ def _path(report: str) -> Path:
 
 def _read(report: str) -> str:
     return _path(report).read_text(encoding="utf-8")
-
-
-def _split(report: str, name: str) -> tuple[str, str, str]:
-    """Return the text before a section, the section, and the text after it."""
-    begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
-    head, found, rest = _read(report).partition(begin)
-    section, ends, tail = rest.partition(end)
-    assert found, f"{_path(report)} has no section {name}"
-    assert ends, f"the section {name} of {_path(report)} has no end"
-    return head + begin, section, end + tail
-
-
-def _write(report: str, name: str, text: str) -> None:
-    before, _, after = _split(report, name)
-    _path(report).write_text(before + text + after, encoding="utf-8")

@@ -31,7 +31,21 @@ class Step:
     @property
     def claim(self) -> str:
         """What a pass shows: the first paragraph of the docstring."""
-        return " ".join((inspect.getdoc(self.body) or "").partition("\n\n")[0].split())
+        return _first_paragraph(self.body)
+
+    @property
+    def group(self) -> str:
+        """The name of its file, such as "pair.py"."""
+        return f"{self.body.__module__.rpartition('.')[2]}.py"
+
+    @property
+    def group_claim(self) -> str:
+        """What the steps of its file show: the first paragraph of the module's docstring."""
+        return _first_paragraph(inspect.getmodule(self.body))
+
+
+def _first_paragraph(documented: object) -> str:
+    return " ".join((inspect.getdoc(documented) or "").partition("\n\n")[0].split())
 
 
 def step(*, after: Step | None, defect: str = "", cpus: int = 1) -> Callable[[Body], Step]:
@@ -45,10 +59,12 @@ def all_steps(cpus: int) -> list[Step]:
 
 
 def select(steps: Sequence[Step], patterns: Sequence[str]) -> list[Step]:
-    """Return the steps whose names match the shell patterns. Raises LabError for a pattern that matches none."""
+    """Return the steps whose names match the shell patterns, or whose files they name. Raises LabError for a pattern
+    that selects none.
+    """
     chosen = []
     for pattern in patterns:
-        if not (matches := [each for each in steps if fnmatch.fnmatch(each.name, pattern)]):
+        if not (matches := [each for each in steps if fnmatch.fnmatch(each.name, pattern) or each.group == pattern]):
             raise LabError(f"no step matches {pattern!r}. The steps are: {' '.join(each.name for each in steps)}")
         chosen += matches
     return chosen

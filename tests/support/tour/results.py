@@ -1,15 +1,17 @@
-"""The last result of each step, and the table that is generated from them."""
+"""The last result of each step, and the tables that are generated from them."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from tests.support import ROOT
-from tests.support.docs.report import Origin, attributed_table
-from tests.support.tour.plan import Step
+from tests.support.docs.evidence import NOT_RUN
+from tests.support.docs.tables import table
+from tests.support.tour.plan import Step, all_steps
 from tests.support.tour.site import tour_name
 
 
@@ -22,6 +24,11 @@ class Result:
     notes: list[str]
     runs: int = 1  # with this commit and package. The other fields describe the last one
     failures: int = 0  # among the earlier runs
+
+    @property
+    def passes(self) -> int:
+        """How many of the runs have passed."""
+        return self.runs - self.failures - (not self.passed)
 
     def after(self, earlier: Result | None) -> Result:
         """Return this result of one run, with the counts of the earlier runs of the same code."""
@@ -45,22 +52,70 @@ def store(results: Mapping[str, Result], steps: Sequence[Step], file: Path) -> N
     new.rename(file)
 
 
-def section(cpus: int, steps: Sequence[Step]) -> str:
-    """Return the report's table. Only the default hosts are meant to run every step, so others omit the rest."""
+def reported(cpus: int) -> tuple[dict[str, Result], list[Step]]:
+    """Return the results, and the steps to report. Only the default hosts are meant to run every step, so others omit
+    those without a result.
+    """
     results = load(file_of(cpus))
-    return table(results, [each for each in steps if cpus == 1 or each.name in results])
+    return results, [each for each in all_steps(cpus) if cpus == 1 or each.name in results]
 
 
-def table(results: Mapping[str, Result], steps: Sequence[Step]) -> str:
-    """Return the number of steps that have passed, and a row for each step, in Markdown."""
+def step_table(results: Mapping[str, Result], steps: Sequence[Step]) -> str:
+    """Return a row for each step, and the number of those that have passed."""
     rows = []
     for each in steps:
-        cells = {"step": f"`{each.name}`", "claim": each.claim, "result": "**not run**"}
+        cells = NOT_RUN, "", ""
         if result := results.get(each.name):
             words = ["passed", *result.notes] if result.passed else ["**failed**", each.defect]
-            if result.runs > 1:
-                words.append(f"{result.runs - result.failures - (not result.passed)} of {result.runs} runs have passed")
-            cells |= {"result": "; ".join(filter(None, words)), "minutes": f"{result.seconds / 60:.0f}"}
-        rows.append(Origin(result.commit, result.package, cells=cells) if result else Origin("", "", cells=cells))
+            words += [f"{result.passes} of {result.runs} runs have passed"] * (result.runs > 1)
+            cells = "; ".join(filter(None, words)), f"{result.seconds / 60:.0f}", result.commit
+        rows.append((f"`{each.name}`", each.claim, *cells))
     passed = sum(results[each.name].passed for each in steps if each.name in results)
-    return f"**{passed} of {len(steps)} steps have passed.**\n\n{attributed_table(rows)}"
+    summary = f"{passed} of {len(steps)} steps have passed."
+    return table(("step", "claim", "result", "minutes", "commit"), rows) + f"\n{summary}\n"
+
+
+def group_table(results: Mapping[str, Result], steps: Sequence[Step], cpus: int) -> str:
+    """Return a row of the evidence report for each file of steps. Hosts that run only some steps name them."""
+    rows = []
+    for group in dict.fromkeys(each.group for each in steps):
+        own = [each for each in steps if each.group == group]
+        if cpus == 1:
+            claim, arguments = own[0].group_claim, group
+        else:
+            claim, arguments = (
+                " ".join(each.claim for each in own),
+                f"--cpus {cpus} {' '.join(each.name for each in own)}",
+            )
+        rows.append((f"`{group}`", claim, len(own), _outcome(results, own), f"`deploy/lab tour {arguments}`"))
+    return table(("group", "what it verifies", "steps", "result", "command"), rows)
+
+
+def _outcome(results: Mapping[str, Result], steps: Sequence[Step]) -> str:
+    """Return how many of the steps have passed, and name each that has failed in any run, or has not run."""
+    words = []
+    for each in steps:
+        if not (result := results.get(each.name)):
+            words.append(f"`{each.name}` has {NOT_RUN}")
+        elif not result.passed:
+            words.append(f"`{each.name}` has **failed**" + f" ({each.defect})" * bool(each.defect))
+        elif result.failures:
+            words.append(f"`{each.name}` has **failed** in {result.failures} of {result.runs} runs")
+    passed = sum(results[each.name].passed for each in steps if each.name in results)
+    return "; ".join([f"{passed} passed", *words]) if words else "passed"
+
+
+def failover_table(results: Mapping[str, Result]) -> str:
+    """Return a row of the performance report for each step that has noted the duration of a failover."""
+    found = [(name, re.fullmatch(r"again after (.*)", note)) for name in results for note in results[name].notes]
+    return table(("command", "duration"), [(f"`deploy/lab tour {name}`", time[1]) for name, time in found if time])
+
+
+def evidence_sections(cpus: int) -> dict[str, str]:
+    """Return the section of the evidence report for hosts with so many processors, by its name."""
+    return {tour_name(cpus): group_table(*reported(cpus), cpus)}
+
+
+def performance_sections() -> dict[str, str]:
+    """Return the tour's section of the performance report, by its name. Only the default hosts have a steady clock."""
+    return {"xen_failover": failover_table(load(file_of(1)))}

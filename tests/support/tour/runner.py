@@ -33,14 +33,16 @@ def parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(
         prog="deploy/lab tour", description="Follow the guides on Xen hosts (docs/design/lab.md#the-tour)."
     )
-    text = "names or shell patterns (default: each step without a result for the present sources)"
+    text = (
+        "names, shell patterns, or files such as pair.py (default: each step without a result for the present sources)"
+    )
     top.add_argument("steps", nargs="*", metavar="STEP", help=text)
     top.add_argument("--jobs", type=int, default=2, help="steps at a time, of 5 GiB each (default: %(default)s)")
     text = "processors of each host, and vCPUs of the guest; each has its own results (default: %(default)s)"
     top.add_argument("--cpus", type=int, choices=HOST_CONFIGS, default=1, help=text)
     top.add_argument("--fresh", action="store_true", help="first delete the snapshots")
     only = top.add_mutually_exclusive_group()
-    only.add_argument("--list", action="store_true", help="print the steps and their results, and update the report")
+    only.add_argument("--list", action="store_true", help="print the steps and their results, and update the reports")
     only.add_argument("--build", action="store_true", help="only build the images and the package")
     only.add_argument(
         "--inspect", metavar="SNAPSHOT", help="run the hosts of STEP or STEP.failed, for `deploy/lab ssh`"
@@ -56,14 +58,14 @@ def logs_of(step: str, build: Build) -> Path:
     return ROOT / ".state" / tour_name(build.cpus) / step
 
 
-def record(place: Place, cpus: int, new: dict[str, results.Result]) -> str:
-    """Store these results, and return the updated table."""
+def record(place: Place, cpus: int, new: dict[str, results.Result]) -> None:
+    """Store these results, and update the reports."""
     with place.locked("results"):
         file, steps = results.file_of(cpus), plan.all_steps(cpus)
         known = results.load(file)
         results.store(known | {name: result.after(known.get(name)) for name, result in new.items()}, steps, file)
-        report.write_section(report.LAB, tour_name(cpus), table := results.section(cpus, steps))
-    return table
+        report.write_sections(report.EVIDENCE, results.evidence_sections(cpus))
+        report.write_sections(report.PERFORMANCE, results.performance_sections())
 
 
 def run_step(name: str, build: Build, commit: str) -> None:
@@ -136,7 +138,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     steps = plan.all_steps(arguments.cpus)
     chosen = plan.select(steps, arguments.steps)
     if arguments.list:
-        sys.stdout.write(record(place, arguments.cpus, {}))
+        record(place, arguments.cpus, {})
+        sys.stdout.write(results.step_table(*results.reported(arguments.cpus)))
         return 0
     if reason := requirements.unsupported_reason():
         raise LabError(reason)

@@ -1,4 +1,7 @@
-"""The steps for a PV guest as xen-tools creates it: section 4 of docs/guide/cluster.md."""
+"""One restart makes a PV guest of xen-tools protectable, and a restart that fails is undone.
+
+These steps follow section 4 of docs/guide/cluster.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The steps that follow docs/guide/hardware-test.md."""
+"""The hardware test passes, and detects a planted bug that leaves the output unbuffered.
+
+These steps follow docs/guide/hardware-test.md.
+"""
 
 from __future__ import annotations
 

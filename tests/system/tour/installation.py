@@ -1,6 +1,7 @@
-"""The steps that precede all others: docs/guide/install.md.
+"""The package installs, the guest boots, and two hosts form a cluster.
 
-The hosts a, b and c are the guides' alpha, beta and gamma. All daemons have their default options and timeouts.
+These steps follow docs/guide/install.md, and precede all others. The hosts a, b and c are the guides' alpha, beta and
+gamma. All daemons have their default options and timeouts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The steps for a pair: docs/guide/pair.md, with the PVH guest."""
+"""A pair fences, fails over and fails back, and recovers from failed fences, daemons, volumes and sites.
+
+These steps follow docs/guide/pair.md, with the PVH guest.
+"""
 
 from __future__ import annotations
 
@@ -273,7 +276,7 @@ def pair_helpers_killed(site: Site) -> None:
 
 @step(after=pair_protect)
 def pair_recover(site: Site) -> None:
-    """With a new key, the README's command protects the guest. `recover` repairs it after all processes are killed."""
+    """With a new key, the tutorial's command protects the guest. `recover` repairs it after all processes die."""
     a, b = site.a, site.b
     a.run(f"systemctl stop {PRIMARY}")
     a.checkpointd("keys renew --force")

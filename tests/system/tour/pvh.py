@@ -1,4 +1,6 @@
-"""The steps for a PVH guest in a cluster."""
+"""A PVH guest in a cluster survives power failures, failed disks and cables, maintenance and changes, under Remus and
+in COLO mode.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The steps for the same guest after docs/guide/guest-types.md has converted it."""
+"""The same guest is converted to virtio, gets light epochs, and survives the loss of its host or its QEMU.
+
+These steps follow docs/guide/guest-types.md.
+"""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.docs import report as reports
+from tests.support.docs import evidence
 from tests.support.docs.tables import named
 from tests.support.harness.prerequisites import skip_if
 from tests.support.lab import daemons, database, machine, provision, requirements
@@ -54,7 +54,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--keep-lab", action="store_true", help="leave the hosts on at the end")
     group.addoption("--rounds", type=int, default=1, help="repetitions of the rollbacks")
     group.addoption("--xen-seed", type=int, default=SEED, help="random seed")
-    group.addoption("--record", action="store_true", help="write each result to docs/reports/lab.md")
+    group.addoption("--record", action="store_true", help="write each result to docs/reports/evidence.md")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -152,15 +152,15 @@ def pytest_runtest_makereport(
 
 
 def record(item: pytest.Item, report: pytest.TestReport) -> None:
-    """Replace the test's row in the lab report."""
+    """Replace the test's latest run, and its row of the evidence report."""
     releases = " to ".join(dict.fromkeys(SUITES[suite].xen for suite in suites(item.config).values()))
-    notes = [report.outcome if report.passed else f"**{report.outcome}**"]
-    notes += (named(name, value) for name, value in report.user_properties)
+    notes = [named(name, value) for name, value in report.user_properties]
     if machine.SLOWDOWN != 1:
         notes.append(f"slowdown: {machine.SLOWDOWN:g}")
-    cells = {"test": f"`{item.name}`", "Xen": releases, "result": "; ".join(notes)}
-    origin = reports.Origin(item.stash[COMMIT], sources_at(item.stash[COMMIT]), cells=cells)
-    reports.record(reports.LAB, f"{item.name} on {releases}", [origin])
+    result = report.outcome if report.passed else f"**{report.outcome}**"
+    origin = {"commit": item.stash[COMMIT], "sources": sources_at(item.stash[COMMIT])}
+    run = {**origin, "test": item.name, "xen": releases, "result": result, "notes": notes}
+    evidence.record(evidence.XEN_TESTS, f"{item.name} on {releases}", run)
 
 
 def collect(item: pytest.Item, hosts: dict[str, Machine]) -> Path:

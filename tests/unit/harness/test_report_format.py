@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docs.report import Origin, attributed_table
+from tests.support.docs import report
 from tests.support.docs.tables import named, quantity, span, table
 from tests.support.harness.prerequisites import skip_if
 from tests.support.measurement import host_info
@@ -50,19 +50,18 @@ def test_table_omits_empty_columns_and_is_empty_without_rows() -> None:
     assert table("abc", []) == ""
 
 
-def test_results_of_equal_sources_name_one_commit_at_which_one_of_them_ran() -> None:
-    origins = [Origin(commit, "same", "Xeon", {"test": "t", "result": "passed"}) for commit in ("a, modified", "b")]
-    assert attributed_table(origins).splitlines()[3:] == [
-        "| t | passed |",
-        "",
-        "These results are from commit b, or from one with the same product sources.",
-        "Machine: Xeon.",
-    ]
-
-
-def test_results_of_different_sources_each_name_their_own_commit() -> None:
-    origins = [Origin(*words, {"test": "t"}) for words in (("a", "1", "Xeon"), ("b", "1", "Xeon"), ("c", "2", "EPYC"))]
-    assert attributed_table(origins).splitlines()[2:] == ["| t | a | Xeon |", "| t | b | Xeon |", "| t | c | EPYC |"]
+def test_recorded_benchmark_replaces_its_table_and_names_its_command_and_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = "## An A\n<!-- a: begin -->\n{}<!-- a: end -->\n## Index\n<!-- index: begin -->\n"
+    (tmp_path / "performance.md").write_text(text.format("old\n") + "<!-- index: end -->\n")
+    (tmp_path / "runs.json").write_text("{}")
+    monkeypatch.setattr(report, "DIRECTORY", tmp_path)
+    report.record_benchmark("a", "new\n", "deploy/bench a", "1234abcd")
+    page, run = (tmp_path / "performance.md").read_text(), report.runs(report.PERFORMANCE)["a"]
+    assert page.startswith(text.format("new\n"))
+    assert f"| [An A](#an-a) | `deploy/bench a` | {run['machine']} |" in page
+    assert run["commit"] == "1234abcd"
 
 
 def test_sources_at_a_commit_change_only_with_the_product(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

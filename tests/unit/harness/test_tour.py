@@ -15,12 +15,10 @@ import pytest
 
 from checkpointd.cli import main
 from tests.support import ROOT
-from tests.support.docs import report
 from tests.support.harness.processes import TIMEOUT
 from tests.support.lab.paths import LabError
 from tests.support.tour import plan, results
 from tests.support.tour.client import Client
-from tests.support.tour.site import HOST_CONFIGS, tour_name
 
 STEPS = plan.all_steps(cpus=1)
 # The commands that no step passes to Host.checkpointd(), with the reason.
@@ -35,21 +33,15 @@ PROMISES = {
     "output is buffered until the secondary acknowledges": "pair-standalone",
     "authenticated": "pair-recover",
     "decided by etcd or fencing": "failover pair-failover",
-    "block devices, raw files": "add-disks",
     "apt install": "install",
     "replaces lost standbys": "standby-lost self-healing",
     "failed disks and cables": "failed-volume cables",
     "move guests with their disks": "switchover virtio-switchover drain",
-    "stays protected during that copy": "drain",
-    "test a failover on an isolated copy": "drill virtio-drill",
-    "overwritten only with evidence": "purge modified-volume removed-disk",
+    "tests a failover on an isolated copy": "drill virtio-drill",
     "releases matching output": "colo colo-failover",
-    "two copies in different rooms": "zones",
-    "for mail": "zones",
     "Prometheus metrics": "monitoring",
-    "Busy guests** slow down": "throttle virtio-throttle",
+    "is throttled": "throttle virtio-throttle",
     "check web --estimate": "estimate virtio-unprotected",
-    "Xen's watchdog": "guest-crash",
 }
 
 
@@ -86,31 +78,33 @@ def test_each_feature_of_the_readme_has_a_step() -> None:
     for promise, steps in PROMISES.items():
         assert promise in readme
         plan.select(STEPS, steps.split())
-    features = readme.partition("## Features - ")[2].partition("##")[0].split(" - ")
-    assert [each for each in features if not any(promise in each for promise in PROMISES)] == []
-
-
-@pytest.mark.parametrize("cpus", HOST_CONFIGS)
-def test_table_of_the_report_is_generated_from_the_results(cpus: int) -> None:
-    table = results.section(cpus, plan.all_steps(cpus))
-    assert report.read_section(report.LAB, tour_name(cpus)) == table, f"Run `deploy/lab tour --cpus {cpus} --list`."
 
 
 def test_failed_and_missing_results_are_not_shown_as_passed(tmp_path: Path) -> None:
     failed = results.Result(passed=False, commit="1234abcd", package="", seconds=120, notes=[])
     results.store({"install": failed, "deleted-step": failed}, STEPS, file := tmp_path / "results.json")
     assert results.load(file) == {"install": failed}
-    summary, _, _, _, first, second, _, origin = results.table(results.load(file), STEPS[:2]).splitlines()
-    assert (summary, origin) == ("**0 of 2 steps have passed.**", "These results are from commit 1234abcd.")
-    assert first.endswith("| **failed** | 2 |")
+    _, _, first, second, _, summary = results.step_table(results.load(file), STEPS[:2]).splitlines()
+    assert summary == "0 of 2 steps have passed."
+    assert first.endswith("| **failed** | 2 | 1234abcd |")
     assert "**not run**" in second
+    outcome = "| 2 | 0 passed; `install` has **failed**; `boot` has **not run** | `deploy/lab tour installation.py` |"
+    assert outcome in results.group_table(results.load(file), STEPS[:2], cpus=1)
+
+
+def test_each_file_of_steps_has_a_row_whose_command_selects_its_steps() -> None:
+    rows = re.findall(r"(\d+) \| [^|]* \| `deploy/lab tour (.*)` \|", results.group_table({}, STEPS, cpus=1))
+    assert [file for _, file in rows] == [f"{name}.py" for name in plan.MODULES]
+    assert [len(plan.select(STEPS, [file])) for _, file in rows] == [int(size) for size, _ in rows]
+    assert sum(int(size) for size, _ in rows) == len(STEPS)
 
 
 def test_repeated_step_shows_the_failures_of_the_same_code() -> None:
     passed = results.Result(passed=True, commit="1234abcd", package="", seconds=120, notes=[])
     third = passed.after(passed.after(replace(passed, passed=False)))
-    assert "| passed; 2 of 3 runs have passed |" in results.table({"install": third}, STEPS[:1])
-    assert "; 2 of 4 runs" in results.table({"install": replace(passed, passed=False).after(third)}, STEPS[:1])
+    assert "| passed; 2 of 3 runs have passed |" in results.step_table({"install": third}, STEPS[:1])
+    assert "; 2 of 4 runs" in results.step_table({"install": replace(passed, passed=False).after(third)}, STEPS[:1])
+    assert "`install` has **failed** in 1 of 3 runs" in results.group_table({"install": third}, STEPS[:1], cpus=1)
     assert replace(passed, package="newer").after(third).runs == 1
 
 

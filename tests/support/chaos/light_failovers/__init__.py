@@ -1,1 +1,1 @@
-"""Fails a Linux guest over from light epochs, with QEMU's TCG instead of Xen (docs/reports/campaigns.md)."""
+"""Fails a Linux guest over from light epochs, with QEMU's TCG instead of Xen (docs/design/campaigns.md)."""
