@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -25,7 +26,11 @@ BASE = "udev dbus initramfs-tools grub2-common"
 TOOLS = {
     "uname": f"echo {KERNEL}",
     "findmnt": "cat ../state/root",
-    "lsblk": "case $2 in KNAME,TYPE,TRAN) cat ../state/stack ;; PTTYPE,PARTTYPE) cat ../state/table ;; esac",
+    "lsblk": """case $2 in
+        KNAME,TYPE,TRAN) cat ../state/stack ;; PTTYPE,PARTTYPE) cat ../state/table ;;
+        KNAME,TYPE,FSTYPE) cat ../state/contents ;;
+        esac""",
+    "udevadm": "cat ../state/udev",
     "blkid": """case $5 in
         -s) grep -q "^$7 " ../state/ids || exit 2; sed -n "s@^$7 $6=@@p" ../state/ids ;;
         -t) sed -n "s@ $6\\$@@p" ../state/ids | grep . || exit 2 ;;
@@ -50,7 +55,7 @@ TOOLS = {
             $root "$GRUB_CMDLINE_LINUX $GRUB_CMDLINE_LINUX_DEFAULT" >boot/grub/grub.cfg""",
 }
 
-# None removes a file of the model that is extended.
+# None removes a file of the model that is extended. "-> TARGET" is a symbolic link.
 Files = dict[str, str | None]
 COMMON: Files = {
     "run/systemd/system/.keep": "",
@@ -60,6 +65,8 @@ COMMON: Files = {
     f"lib/modules/{KERNEL}/modules.dep": "",
     "boot/.keep": "",
     "../state/permaddr": "",
+    "../state/contents": "",
+    "../state/udev": "ID_NET_NAME_SLOT=enX0\nID_NET_LINK_FILE=/usr/lib/systemd/network/99-default.link\n",
 }
 OWN_KERNEL: Files = {
     f"boot/vmlinuz-{KERNEL}": "",
@@ -139,6 +146,11 @@ class Guest:
         return self.files()["boot/grub/grub.cfg"].splitlines()[1].split()[2:]
 
 
+def listed(output: str) -> list[str]:
+    """Return the places, as FILE:LINE or FILE, that the script has listed."""
+    return re.findall(r"^    /([^:\n]+(?::\d+)?)", output, re.MULTILINE)
+
+
 Create = Callable[[Files], Guest]
 
 
@@ -151,7 +163,10 @@ def create(tmp_path: Path) -> Create:
         for name, text in (files | tools | {"../log": ""}).items():
             if text is not None:
                 (guest.root / name).parent.mkdir(parents=True, exist_ok=True)
-                (guest.root / name).write_text(text)
+                if text.startswith("-> "):
+                    (guest.root / name).symlink_to(text.removeprefix("-> "))
+                else:
+                    (guest.root / name).write_text(text)
         for tool in guest.tools.iterdir():
             tool.chmod(0o755)
         return guest
@@ -167,6 +182,7 @@ def test_dry_run_and_repetition_change_nothing_and_changed_files_have_backups(cr
     assert (guest.files(), guest.commands()) == (original, [])
 
     done = guest.prepare()
+    assert set(listed(done)) <= {"etc/fstab:3"}, "only the installer's CD drive"
     assert {line for line in plan.splitlines() if line[0] == "+"} == {
         line for line in done.splitlines() if line[0] == "+"
     }
@@ -174,7 +190,9 @@ def test_dry_run_and_repetition_change_nothing_and_changed_files_have_backups(cr
     for name, text in original.items():
         assert text in (prepared[name], prepared.get(f"{BACKUPS}/{name.replace('dev/xvda', 'xvda.start')}"))
 
-    assert "+++" not in guest.prepare()
+    again = guest.prepare()
+    assert "+++" not in again
+    assert listed(again) == listed(done)
     assert guest.files().items() >= prepared.items()
 
 
@@ -197,6 +215,7 @@ def test_pygrub_keeps_its_menu_and_the_initramfs_gets_drivers_and_interface_name
     assert guest.files()[f"boot/initrd.img-{KERNEL}"].splitlines()[1:] == [
         *("xen-blkfront", "virtio_pci", "virtio_scsi", "sd_mod", "virtio_net"),
         *("[Match]", "Driver=virtio_net", f"MACAddress={MAC}", "[Link]", "Name=eth0"),
+        "AlternativeNamesPolicy=database onboard slot path",
     ]
 
 
@@ -261,12 +280,9 @@ REFUSED: dict[str, Files] = {
     "remove clevis-initramfs": INSTALLER
     | {"../state/stack": "dm-0 crypt \nxvda5 part \nxvda disk \n", "../state/packages": "clevis-initramfs"},
     "systemd-sysv": XEN_TOOLS | {"run/systemd/system/.keep": None},
-    "/etc/crypttab has /dev/xvdb": XEN_TOOLS | {"etc/crypttab": "swap /dev/xvdb /dev/urandom swap\n"},
-    "/etc/fstab has /dev/xvda1": XEN_TOOLS
-    | {"../state/ids": "/dev/xvda1 UUID=s\n/dev/xvda2 UUID=r\n/dev/xvdb UUID=s\n"},
-    "mount table has /dev/xvda1": CLOUD | {"../state/ids": "/dev/xvda1 UUID=r\n/dev/xvdb1 UUID=r\n"},
-    "lvm.conf": INSTALLER | {"etc/lvm/lvm.conf": 'devices {\n\tfilter = [ "a|/dev/xvd.*|", "r|.*|" ]\n}\n'},
-    "mdadm.conf": INSTALLER | {"etc/mdadm/mdadm.conf": "DEVICE /dev/disk/by-id/ata-QEMU*\n"},
+    "/etc/crypttab:1:swap /dev/xvdb": XEN_TOOLS | {"etc/crypttab": "swap /dev/xvdb /dev/urandom swap\n"},
+    "/etc/fstab:2:/dev/xvda1": XEN_TOOLS | {"../state/ids": "/dev/xvda1 UUID=s\n/dev/xvda2 UUID=r\n/dev/xvdb UUID=s\n"},
+    "root is on /dev/xvda1": CLOUD | {"../state/ids": "/dev/xvda1 UUID=r\n/dev/xvdb1 UUID=r\n"},
     "netplan/1.yaml": CLOUD | {"etc/netplan/1.yaml": "network:\n  ethernets:\n    lan:\n      match: {driver: vif}\n"},
     "lan.network": INSTALLER | {"etc/systemd/network/lan.network": "[Match]\nPath=xen-vif-0\n"},
     "update_initramfs=yes": PYGRUB | {"etc/initramfs-tools/update-initramfs.conf": "update_initramfs=no\n"},
@@ -289,9 +305,173 @@ def test_refusal_changes_nothing(create: Create, message: str) -> None:
     assert (guest.files(), guest.commands()) == (original, [])
 
 
-def test_lists_of_disks_with_both_names_are_accepted(create: Create) -> None:
-    lvm = 'filter = [ "a|/dev/xvd.*|", "a|/dev/sd.*|", "r|.*|" ]\n'
-    create(INSTALLER | {"etc/lvm/lvm.conf": lvm, "etc/mdadm/mdadm.conf": "DEVICE /dev/xvd* /dev/sd*\n"}).prepare()
+def fstab(line: str) -> Files:
+    return {"etc/fstab": f"UUID=r / ext4 defaults 0 1\n{line}\n"}
+
+
+def unit(name: str, text: str, enabled: str) -> Files:
+    return {f"etc/systemd/system/{name}": text, f"etc/systemd/system/{enabled}/{name}": f"-> ../{name}"}
+
+
+DRBD: Files = {"etc/drbd.d/r0.res": "resource r0 {\n  disk /dev/xvdb;\n}\n"}
+# With the place that the script must name.
+NEEDED_FOR_BOOT: list[tuple[str, Files]] = [
+    ("etc/fstab:2", fstab("xenfs /proc/xen xenfs defaults 0 0")),
+    ("etc/fstab:2", fstab("none\t/proc/xen\txenfs\tdefaults\t0 0 # not nofail\r")),
+    ("etc/fstab:2", fstab("share /srv 9p trans=xen 0 0")),
+    ("etc/fstab:2", fstab("/dev/xvdd /media/cdrom iso9660 ro 0 0")),
+    ("etc/fstab:2", fstab("UUID=d /srv ext4 x-systemd.requires=dev-xvdb.device 0 0")),
+    ("etc/fstab:2", fstab("/dev/data /srv ext4 defaults 0 0") | {"dev/data": "-> xvdb"}),
+    ("etc/crypttab:1", {"etc/crypttab": "swap /dev/sdb /dev/urandom nofail,swap\n"}),
+    ("etc/initramfs-tools/conf.d/resume:1", {"etc/initramfs-tools/conf.d/resume": "RESUME=/dev/xvdb\n"}),
+    ("etc/default/grub:1", {"etc/default/grub": 'GRUB_CMDLINE_LINUX="resume=/dev/xvdb"\n'}),
+    ("dev-xvda5.swap:2", unit("dev-xvda5.swap", "[Swap]\nWhat=/dev/xvda5\n", "swap.target.wants")),
+    ("srv.mount:2", unit("srv.mount", "[Mount]\nWhat=/dev/xvdb\n", "local-fs.target.wants")),
+    ("proc-xen.mount:2", unit("proc-xen.mount", "[Mount]\nType=xenfs\n", "local-fs.target.requires")),
+    ("r0.res:2", DRBD | fstab("/dev/drbd0 /srv ext4 defaults 0 0")),
+    ("system.devices:1", {"etc/lvm/devices/system.devices": "IDTYPE=sys_wwid IDNAME=t10.ATA DEVNAME=/dev/sda5\n"}),
+    ("lan.nmconnection:2", {"etc/NetworkManager/system-connections/lan.nmconnection": "[match]\ndriver=vif;\n"}),
+    ("match.conf:2", {"etc/systemd/network/lan.network.d/match.conf": "[Match]\nDriver = e1000 vif\n"}),
+    ("1.yaml:3", {"etc/netplan": "-> ../srv/netplan", "srv/netplan/1.yaml": "match:\n  driver:\n    - vif\n"}),
+    ("net.cfg:1", {"etc/cloud/cloud.cfg.d/net.cfg": 'match: {"driver": "vif"}\n'}),
+]
+
+
+@pytest.mark.parametrize(("place", "files"), NEEDED_FOR_BOOT)
+def test_use_that_the_boot_needs_is_refused(create: Create, place: str, files: Files) -> None:
+    output = create(INSTALLER | files).prepare(code=1)
+    assert [each for each in listed(output) if each.endswith(place)], output
+    assert not re.search("mkswap|mkfs|tune2fs", output), "they would overwrite a disk of unknown content"
+
+
+def test_other_uses_are_listed_and_not_refused(create: Create) -> None:
+    uses: Files = {
+        "etc/fstab": "/dev/sdb1 /media/usb auto noauto 0 0",
+        "etc/crypttab": "backup /dev/xvdc none luks,nofail",
+        "etc/default/grub.d/console.cfg": "GRUB_CMDLINE_LINUX_DEFAULT=console=hvc0",
+        "etc/drbd.d/r0.res": "disk /dev/xvdb;",
+        "etc/udev/rules.d/60-disks.rules": 'KERNEL=="xvd*", ATTR{queue/scheduler}="none"',
+        "etc/udev/rules.d/70-net.rules": 'DRIVERS=="vif", NAME="eth0"',
+        "etc/systemd/network/10-lan.link": "Driver=vif",
+        "etc/systemd/network/both.network": "Driver=vif virtio_net",
+        "etc/systemd/system/swap.swap": "What=/dev/disk/by-path/xen-vbd-51728",
+        "etc/systemd/system/agent.service": "ConditionVirtualization=xen",
+        "etc/cloud/cloud.cfg.d/mounts.cfg": "mounts: [[xvdb, /mnt]]",
+        "etc/modules": "xen_wdt",
+        "etc/rc.local": "mount -t xenfs none /proc/xen",
+        "etc/my app/it's.conf": "uuid_file = /sys/hypervisor/uuid",
+        "usr/local/sbin/backup": "xenstore-read name",
+        "var/spool/cron/crontabs/root": "@daily dd if=/dev/xvda1 of=/srv/copy",
+    }
+    links: Files = {"etc/munin/plugins/smart_xvda": "-> ../../../srv/plugin", "srv/plugin": ""}
+    links |= {"etc/linked.conf": "-> ../srv/linked.conf", "srv/linked.conf": "disk=xvdb\n"}
+    output = create(INSTALLER | uses | links).prepare()
+    assert {*listed(output)} == {*(f"{name}:1" for name in uses), "etc/munin/plugins/smart_xvda", "etc/linked.conf:1"}
+
+
+def test_names_that_stay_valid_are_not_listed(create: Create) -> None:
+    files: Files = {
+        "etc/fstab": "/dev/mapper/xvda5_crypt / ext4 defaults 0 1 # was /dev/xvdb1\n/dev/hdd/srv /srv ext4 rw 0 2\n",
+        "etc/crypttab": "xvda5_crypt UUID=s none luks\n",
+        "etc/hostname": "xen-web\n",
+        "etc/nftables.conf": 'iifname "enX0" accept\n',
+        "etc/netplan/1.yaml": "# driver: vif\n",
+        "etc/profile": "PATH=/usr/lib/xen/bin:/bin\n",
+        "etc/ssl/private/key.pem": "AAA+xvda/AAA/hvc0+AAA\n",
+        "etc/lvm/backup/vg": 'device = "/dev/xvda5"\n',
+        "etc/fstab.bak": "/dev/xvda1 / ext4 defaults 0 1\n",
+        "etc/mtab": "/dev/xvda1 / ext4 rw 0 0\n",
+        "etc/loop": "-> .",
+        "etc/dangling": "-> missing",
+    }
+    guest = create(INSTALLER | files | unit("srv.mount", "What=/dev/xvda10\n", "local-fs.target.requires"))
+    assert listed(guest.prepare()) == []
+    assert (guest.root / "etc/fstab").read_text() == files["etc/fstab"]
+
+
+def test_links_to_disks_and_members_of_btrfs_are_converted_in_a_linked_file(create: Create) -> None:
+    members = "".join(f"/dev/xvd{x} {tag}\n" for x in "bc" for tag in ("UUID=b", f"UUID_SUB={x}", "TYPE=btrfs"))
+    guest = create(
+        INSTALLER
+        | {
+            "etc/fstab": "-> ../srv/fstab",
+            "srv/fstab": "/dev/xvdb /a btrfs rw\n/dev/data /b ext4 rw\n",
+            "dev/data": "-> xvdd",
+            "../state/ids": f"/dev/xvda1 UUID=r\n/dev/data UUID=d\n{members}",
+        }
+    )
+    guest.prepare()
+    assert (guest.root / "etc/fstab").is_symlink()
+    assert guest.files()["srv/fstab"] == "/dev/disk/by-uuid/b /a btrfs rw\n/dev/disk/by-uuid/d /b ext4 rw\n"
+
+
+LVM, MDADM = "etc/lvm/lvm.conf", "etc/mdadm/mdadm.conf"
+STACKED: Files = INSTALLER | {
+    "../state/contents": "xvda disk \nxvda1 part ext4\nxvda5 part LVM2_member\n"
+    "xvdb disk \nxvdb1 part linux_raid_member\nmd0 raid1 LVM2_member\n",
+    "dev/disk/by-id/lvm-pv-uuid-P": "-> ../../xvda5",
+    "dev/disk/by-path/xen-vbd-51712-part5": "-> ../../xvda5",
+    "dev/disk/by-id/ata-QEMU_HARDDISK-part1": "-> ../../xvdb1",
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "works"),
+    [
+        (LVM, 'global_filter = [ "r|/dev/sd.*|" ]', False),
+        (LVM, 'global_filter = [ "a|/dev/xvd.*|", "r|/dev/sd.*|" ]', False),
+        (LVM, 'filter = [\n  "a|/dev/xvd[a-z]|", # not "a|sd|"\n  "r|.*|"\n]', False),
+        (LVM, "filter = [ 'a/xvda5/', 'a/sda5/', 'r/.*/' ]", False),  # it can also become sdb5
+        (LVM, 'filter = [ "a|by-path/xen|", "r|.*|" ]', False),
+        (LVM, 'filter = "r|xvda|"', False),  # it would activate a volume that it hides
+        ("etc/lvm/lvmlocal.conf", 'devices { filter=["r|sd|"] }', False),
+        (LVM, 'filter = [ "a|/dev/xvd.*|", "a|/dev/sd.*|", "r|.*|" ]', True),
+        (LVM, 'filter = [ "a|^/dev/(xv|s)d[a-z]5$|", "r|.*|" ]', True),
+        (LVM, 'filter = [ "a|lvm-pv-uuid-P|", "r|.*|" ]', True),
+        (LVM, 'filter = [ "a|/dev/md|", "r|.*|" ]', True),
+        (LVM, 'filter = [ "r|/dev/xvdd|", "r|/dev/cdrom|" ]\n# filter = [ "r|sd|" ]\nmlock_filter = [ "rsds" ]', True),
+        (MDADM, "DEVICE /dev/disk/by-id/ata-QEMU*", False),
+        (MDADM, "DEVICE /dev/xvd[b-c]1 /dev/sdb1", False),
+        (MDADM, "ARRAY /dev/md0 UUID=1\n   devices=/dev/xvdb1,/dev/xvdc1", False),
+        (MDADM, "DEVICE /dev/xvd*\nDEVICE /dev/sd?1", True),
+        (MDADM, "DEVICE /dev/xvd*\n  partitions\nARRAY /dev/md0 UUID=1", True),
+    ],
+)
+def test_selection_of_disks_is_evaluated_for_the_new_names(create: Create, name: str, text: str, works: bool) -> None:
+    output = create(STACKED | {name: f"{text}\n"}).prepare("--dry-run", code=0 if works else 1)
+    assert works or f"in /{name}" in output
+
+
+def test_filter_is_evaluated_for_the_root_if_no_volume_is_known(create: Create) -> None:
+    assert "accepts /dev/xvda1" in create(INSTALLER | {LVM: 'filter = [ "r|/dev/sd.*|" ]\n'}).prepare(code=1)
+
+
+def test_filter_does_not_matter_for_a_volume_on_another_device(create: Create) -> None:
+    contents = "xvda disk \nxvda5 part crypto_LUKS\ndm-0 crypt LVM2_member\n"
+    create(INSTALLER | {LVM: 'filter = [ "r|/dev/sd.*|" ]\n', "../state/contents": contents}).prepare("--dry-run")
+
+
+def test_card_keeps_the_settings_of_its_link_file(create: Create) -> None:
+    own = "etc/systemd/network/10-lan.link"
+    text = "[Match]\nDriver=vif\n\n[Link]\nNamePolicy=slot\nMTUBytes=9000\n"
+    guest = create(INSTALLER | {own: text, "../state/udev": f"ID_NET_LINK_FILE=/{own}\n"})
+    guest.prepare()
+    link = guest.files()["etc/systemd/network/70-checkpointd-eth0.link"]
+    assert link.endswith("slot path\nMTUBytes=9000\n")
+    assert "vif" not in link
+
+
+@pytest.mark.parametrize("before", [{"SLOT": "enX0", "MAC": "enx1"}, {"MAC": "enx1"}, {"PATH": "enp0s4"}, {}])
+def test_card_keeps_the_properties_of_its_dhcp_identifier(create: Create, before: dict[str, str]) -> None:
+    """systemd hashes the first that is set (net_get_persistent_name()). In a rule, an empty value removes one."""
+    udev = "".join(f"ID_NET_NAME_{key}={value}\n" for key, value in before.items())
+    guest = create(INSTALLER | {"../state/udev": udev})
+    guest.prepare()
+    _, *rules = guest.files()["etc/udev/rules.d/76-checkpointd-eth0.rules"].splitlines()
+    for rule, match in zip(rules, (f'ATTR{{address}}=="{MAC}"', 'KERNEL=="eth0"'), strict=True):
+        assert rule.startswith(f'SUBSYSTEM=="net", DRIVERS=="virtio_net", {match}, ')
+        assigned = dict(re.findall(r'ENV\{ID_NET_NAME_(\w+)\}="(\w*)"', rule))
+        assert assigned == dict.fromkeys(("ONBOARD", "SLOT", "PATH", "MAC"), "") | before
 
 
 def test_failed_repetition_removes_the_mark(create: Create) -> None:
