@@ -19,6 +19,7 @@ from checkpointd.devices.net.base import NullOutput, OutputBuffer
 from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, SuspendState, UnsafeOptions
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import migration_detect
+from checkpointd.hypervisor.xen.core.corrections import correct_acpi_ports
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.devices import device_model, virtio_config
 from checkpointd.hypervisor.xen.devices.attached import (
@@ -175,6 +176,8 @@ class XenDomain:
                 "The domain is still being created, or has just grown. Try again."
             )
         self._refuse_unsavable()
+        if self._is_hvm:
+            correct_acpi_ports(self._libs, domid)
         if self._light is not None:
             rc = lib.xen_light_enable(self._domain, self._device_model, self._light.stats)
             check(rc, f"Cannot attach to domain {domid}")

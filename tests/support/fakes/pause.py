@@ -12,7 +12,7 @@ from tests.support.fakes.plain_bitmap import PlainBitmap
 
 PARTS = (
     *("domain", "suspend", "refusal", "resume", "async_call", "dirty_log", "context", "emulator", "qmp"),
-    *("libs", "light", "device_state"),
+    *("libs", "light", "device_state", "hvm_context"),
 )
 PEEK, CLEAN, FINAL = 0, 1, 2  # CK_HARVEST_*
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from typing import Any
 
 from checkpointd.hypervisor.xen.shell.loader import CONSOLE_PFN, STORE_PFN
 from checkpointd.wire.stream.bodies import HvmParams, TscInfo
@@ -29,8 +30,32 @@ def hvm_context(epoch: int) -> bytes:
 
 
 def tail(epoch: int, store: int = STORE) -> bytes:
+    return with_context(hvm_context(epoch), {STORE_PFN: store, 12: 4096}, epoch)
+
+
+def with_context(context: bytes, params: dict[int, int] | None = None, epoch: int = 1) -> bytes:
+    """Return the records that end an epoch, with this HVM context, and these HVM parameters besides the rings."""
+    values = {STORE_PFN: STORE, CONSOLE_PFN: CONSOLE} | (params or {})
     return (
         record(RecordType.X86_TSC_INFO, TscInfo(0, 1000, epoch, 1).pack())
-        + record(RecordType.HVM_CONTEXT, hvm_context(epoch))
-        + record(RecordType.HVM_PARAMS, HvmParams(((STORE_PFN, store), (CONSOLE_PFN, CONSOLE), (12, 4096))).pack())
+        + record(RecordType.HVM_CONTEXT, context)
+        + record(RecordType.HVM_PARAMS, HvmParams(tuple(values.items())).pack())
     )
+
+
+def timers(*vcpus: tuple[int, int]) -> bytes:
+    """Return an HVM context with the local APICs of `vcpus`: each one's LVT timer register and TSC deadline."""
+    hidden = [entry(5, n, struct.pack("<QIIQ", 0xFEE00900, 0, 1, deadline)) for n, (_, deadline) in enumerate(vcpus)]
+    registers = [entry(6, n, struct.pack("<800xI220x", lvt)) for n, (lvt, _) in enumerate(vcpus)]
+    return b"".join((FIRST, *hidden, *registers, END))
+
+
+def acpi_events(pending: int, enabled: int) -> bytes:
+    """Return the context of an HVM guest that has these bits in its ACPI registers PM1a_STS and PM1a_EN."""
+    return FIRST + entry(13, 0, struct.pack("<IHH", 77, pending, enabled)) + END
+
+
+def set_context(guest: Any, context: bytes) -> None:
+    """Give the guest of the fake Xen this HVM context."""
+    guest.context[0 : len(context)] = context
+    guest.context_size = len(context)

@@ -73,6 +73,13 @@ def hvm_context(libs: Any, domid: int) -> bytes:
     return bytes(ffi.buffer(buffer, check(lib.xen_get_context(libs, domid, buffer, len(buffer)), failure)))
 
 
+def hvm_param(libs: Any, domid: int, index: int) -> int:
+    """Return the domain's HVM parameter with this number in public/hvm/params.h. Raises HypervisorError."""
+    value = ffi.new("uint64_t *")
+    check(lib.xen_get_param(libs, domid, index, value), f"Cannot read HVM parameter {index} of domain {domid}")
+    return int(value[0])
+
+
 def open_libs(*, directory: str = "") -> Any:
     """Open Xen's libraries and interfaces, and return the process-wide `struct xen_libs *`.
 

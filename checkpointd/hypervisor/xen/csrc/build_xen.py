@@ -13,7 +13,10 @@ SHARED = [COMMON / name for name in ("hypervisor.h", "bitmap.h", "clock.h", "str
 tools = runpy.run_path(str(COMMON / "source_hash.py"))
 declared = runpy.run_path(str(COMMON / "declared.py"))
 
-HEADERS = "libs.h", "domain.h", "emulator.h", "light.h", "p2m.h", "migration_detect.h", "rollback.h", "flat_memory.h"
+HEADERS = (
+    *("libs.h", "domain.h", "emulator.h", "light.h", "p2m.h", "migration_detect.h", "rollback.h", "flat_memory.h"),
+    "hvm_context.h",
+)
 headers = "".join((HERE / name).read_text(encoding="ascii") for name in HEADERS)
 
 ffi = FFI()
@@ -58,6 +61,7 @@ ffi.set_source(
     #include "domain.h"
     #include "emulator.h"
     #include "flat_memory.h"
+    #include "hvm_context.h"
     #include "light.h"
     #include "p2m.h"
     #include "migration_detect.h"

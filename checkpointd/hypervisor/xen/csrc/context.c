@@ -4,6 +4,7 @@
  */
 #include "strict.h"
 #include "domain.h"
+#include "hvm_context.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -64,26 +65,36 @@ static int64_t written(const struct writer *w, const uint8_t *buffer)
 
 /* ------------------------------------------------------------ epoch tail */
 
-/* The HVM parameters (public/hvm/params.h) that libxc saves, in its order. Only a toolstack may set them, and it does
- * so before the guest first runs. */
-static const uint32_t param_indices[XEN_PARAMS] = {
-    XEN_STORE_PFN,
-    5,  /* IOREQ_PFN */
-    6,  /* BUFIOREQ_PFN */
-    27, /* PAGING_RING_PFN */
-    28, /* MONITOR_RING_PFN */
-    29, /* SHARING_RING_PFN */
-    37, /* VM86_TSS_SIZED */
-    XEN_CONSOLE_PFN,
-    19, /* ACPI_IOPORTS_LOCATION */
-    9,  /* VIRIDIAN */
-    12, /* IDENT_PT */
-    34, /* VM_GENERATION_ID_ADDR */
-    32, /* IOREQ_SERVER_PFN */
-    33, /* NR_IOREQ_SERVER_PAGES */
-    36, /* X87_FIP_WIDTH */
-    38, /* MCA_CAP */
+/* The HVM parameters (public/hvm/params.h) that libxc saves, in its order. The guest may set some at any time
+ * (hvm_allow_set_param()), and its firmware does so in every boot. libxl sets the others before the guest first runs. */
+static const struct { uint32_t index; bool guest_sets; } saved_params[XEN_PARAMS] = {
+    { XEN_STORE_PFN, false },
+    { 5, false },  /* IOREQ_PFN */
+    { 6, false },  /* BUFIOREQ_PFN */
+    { 27, false }, /* PAGING_RING_PFN */
+    { 28, false }, /* MONITOR_RING_PFN */
+    { 29, false }, /* SHARING_RING_PFN */
+    { 37, true },  /* VM86_TSS_SIZED */
+    { XEN_CONSOLE_PFN, false },
+    { 19, true },  /* ACPI_IOPORTS_LOCATION */
+    { 9, false },  /* VIRIDIAN */
+    { 12, false }, /* IDENT_PT */
+    { 34, true },  /* VM_GENERATION_ID_ADDR */
+    { 32, false }, /* IOREQ_SERVER_PFN */
+    { 33, false }, /* NR_IOREQ_SERVER_PAGES */
+    { 36, true },  /* X87_FIP_WIDTH */
+    { 38, false }, /* MCA_CAP */
 };
+
+/* Read the parameters that the guest may set, or the others. Each is a hypercall that takes no lock. */
+static int read_params(struct xen_domain *d, bool guest_sets)
+{
+    for (unsigned i = 0; i < XEN_PARAMS; i++)
+        if (saved_params[i].guest_sets == guest_sets
+            && d->libs->xc_hvm_param_get(d->libs->ctrl, d->domid, saved_params[i].index, &d->params[i]) < 0)
+            return -errno;
+    return 0;
+}
 
 int xen_context_prepare(struct xen_domain *d)
 {
@@ -92,24 +103,14 @@ int xen_context_prepare(struct xen_domain *d)
     if (bytes < 0)
         return -errno;
     d->context_bytes = (uint32_t)bytes;
-    d->nr_params = 0;
-    for (unsigned i = 0; i < XEN_PARAMS; i++) {
-        struct xen_param *param = &d->params[d->nr_params];
-
-        param->index = param_indices[i];
-        param->value = 0;
-        if (d->libs->xc_hvm_param_get(d->libs->ctrl, d->domid, param_indices[i], &param->value) < 0)
-            return -errno;
-        d->nr_params += param->value != 0;
-    }
-    return 0;
+    return read_params(d, false);
 }
 
 uint64_t xen_domain_param(const struct xen_domain *d, uint32_t index)
 {
-    for (uint32_t i = 0; i < d->nr_params; i++)
-        if (d->params[i].index == index)
-            return d->params[i].value;
+    for (unsigned i = 0; i < XEN_PARAMS; i++)
+        if (saved_params[i].index == index)
+            return d->params[i];
     return 0;
 }
 
@@ -136,6 +137,7 @@ static int put_context(struct writer *w, struct xen_domain *d)
     length = d->libs->xc_domain_hvm_getcontext(d->libs->ctrl, d->domid, body, d->context_bytes);
     if (length < 0)
         return -errno;
+    xen_arm_deadline_timers(body, (uint32_t)length);
     header[0] = HVM_CONTEXT;
     header[1] = (uint32_t)length;
     w->at -= d->context_bytes - (uint32_t)length;
@@ -144,16 +146,22 @@ static int put_context(struct writer *w, struct xen_domain *d)
     return 0;
 }
 
+/* As in libxc, the record omits the parameters that are 0. */
 static void put_params(struct writer *w, const struct xen_domain *d)
 {
-    uint32_t count[2] = { d->nr_params, 0 };
-    uint64_t bytes = d->nr_params * sizeof d->params[0];
+    struct { uint64_t index, value; } entries[XEN_PARAMS];
+    uint32_t count[2] = { 0, 0 };
 
-    if (d->nr_params == 0)
+    for (unsigned i = 0; i < XEN_PARAMS; i++)
+        if (d->params[i]) {
+            entries[count[0]].index = saved_params[i].index;
+            entries[count[0]++].value = d->params[i];
+        }
+    if (count[0] == 0)
         return;
-    put_header(w, HVM_PARAMS, sizeof count + bytes);
+    put_header(w, HVM_PARAMS, sizeof count + count[0] * sizeof *entries);
     put(w, count, sizeof count);
-    put(w, d->params, bytes);
+    put(w, entries, count[0] * sizeof *entries);
 }
 
 int64_t xen_context(void *domain, uint8_t *buffer, uint64_t capacity)
@@ -167,6 +175,8 @@ int64_t xen_context(void *domain, uint8_t *buffer, uint64_t capacity)
     rc = put_tsc(&w, d);
     if (rc == 0)
         rc = put_context(&w, d);
+    if (rc == 0)
+        rc = read_params(d, true);
     if (rc)
         return rc;
     put_params(&w, d);

@@ -58,8 +58,7 @@ struct xen_domain {
 
     /* context.c */
     uint32_t context_bytes; /* size of HVM_CONTEXT for the maximum number of vCPUs */
-    uint32_t nr_params;
-    struct xen_param { uint64_t index, value; } params[XEN_PARAMS]; /* parameters that are not 0 */
+    uint64_t params[XEN_PARAMS]; /* the values of saved_params */
 
     struct xen_emulator *emulator; /* NULL: the guest has no device model */
     struct xen_light *light;       /* NULL: it is no virtio guest */
@@ -152,7 +151,7 @@ void xen_log_resolve(struct xen_domain *domain, uint64_t suspicions);
 /* context.c: read what a checkpoint needs in advance. */
 int xen_context_prepare(struct xen_domain *domain);
 
-/* A parameter of the domain as it was at attach, by its number in public/hvm/params.h; 0: it has none. */
+/* A parameter that only libxl sets, by its number in public/hvm/params.h; 0: the domain has none. */
 #define XEN_STORE_PFN   1
 #define XEN_CONSOLE_PFN 17
 uint64_t xen_domain_param(const struct xen_domain *domain, uint32_t index);

@@ -264,7 +264,8 @@ int xen_ioreq_destroy(struct xen_libs *libs, uint32_t domid, uint16_t server);
 /* resume.c: does a domain with a device model act on a suspend request? Xen must suspend one that has no PV drivers or
  * is in S3. Returns 1, 0 or a negative errno. */
 int xen_can_self_suspend(struct xen_libs *libs, uint32_t domid);
-/* Clear the domain's shutdown state in Xen and xenstored, which also cancels a pending forced suspend. */
+/* Clear the domain's shutdown state in Xen and xenstored. Up to Xen 4.22, that also cancels a pending forced suspend;
+ * later releases return -EINVAL unless the shutdown is complete. */
 int xen_clear_shutdown(struct xen_libs *libs, struct xen_store *store, uint32_t domid);
 /* Resume a suspended domain with its registers and devices unchanged, and notify xenstored. Call this once per suspend.
  * -EINVAL: it is not suspended. */

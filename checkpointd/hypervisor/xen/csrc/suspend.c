@@ -185,13 +185,14 @@ static int withdraw(struct xen_domain *d)
     return -ETIMEDOUT;
 }
 
-/* A forced suspend has timed out, because a vCPU is waiting for the device model. */
+/* A forced suspend has timed out, because a vCPU is waiting for the device model. Xen after 4.22 refuses to cancel it.
+ * It then stays pending, with the other vCPUs stopped, until the device model replies. */
 static int cancel_forced(struct xen_domain *d)
 {
     int rc = xen_clear_shutdown(d->libs, d->store, d->domid);
 
     if (rc)
-        return rc;
+        return rc == -EINVAL ? -EINPROGRESS : rc;
     d->late = false;
     clear_marker(d);
     return -ETIMEDOUT;

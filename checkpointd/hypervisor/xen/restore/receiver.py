@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+from checkpointd.hypervisor.xen.core.corrections import corrected
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
 from checkpointd.util import failpoints, syscalls
@@ -110,7 +111,7 @@ class XlReceiver:
         assert process is not None, "create() was called"
         self.check()
         refuse_others(self._domains, self.uuid, self.domid)
-        self._stream.end(context, devices)
+        self._stream.end(corrected(context), devices)
         self._unsent += PERMISSION
         self._send()
         failpoints.point("xl.stream-ended")

@@ -7,10 +7,14 @@ from typing import Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.core.context import CheckpointContext, cpu_policy, with_msrs_cleared
-from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, hvm_context, lib
+from checkpointd.hypervisor.xen.core.corrections import with_timers_armed
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, hvm_context, hvm_param, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 
 STORE_PFN, CONSOLE_PFN = 1, 17  # HVM parameters, public/hvm/params.h
+# The parameters that a PVH guest may set: VM_GENERATION_ID_ADDR, VM86_TSS and X87_FIP_WIDTH. A checkpoint omits those
+# that are 0, so a domain that has run must be cleared first. VM86_TSS clears VM86_TSS_SIZED, for which Xen rejects 0.
+_GUEST_PARAMS = {34: 0, 35: 0, 36: 0}
 PAGE_KIB = PAGE_SIZE // 1024
 MIB = 1024  # KiB
 
@@ -23,7 +27,7 @@ class ContextLoader:
         self._libs = libs
         self._domid = domid
         # The pfns that xenstored and xenconsoled have mapped, by HVM parameter. They must not be freed or written.
-        self.rings = {param: self._param(param) for param in (STORE_PFN, CONSOLE_PFN)}
+        self.rings = {param: hvm_param(libs, domid, param) for param in (STORE_PFN, CONSOLE_PFN)}
 
     def set_cpu_policy(self, static_records: bytes) -> None:
         """Give the shell the guest's CPU policy. Xen refuses this after the first unpause."""
@@ -47,9 +51,9 @@ class ContextLoader:
         """Load a checkpoint's clock and registers into the shell. vCPUs that are offline in `context` stay offline."""
         libs, domid, tsc = self._libs, self._domid, context.tsc
         self._check(lib.xen_set_tsc(libs, domid, tsc.mode, tsc.khz, tsc.nsec, tsc.incarnation), "set the TSC")
-        for param, value in context.params.items():
+        for param, value in (_GUEST_PARAMS | context.params).items():
             self._check(lib.xen_set_param(libs, domid, param, value), f"set HVM parameter {param}")
-        hvm = with_msrs_cleared(context.hvm, hvm_context(libs, domid))
+        hvm = with_msrs_cleared(with_timers_armed(context.hvm), hvm_context(libs, domid))
         self._check(lib.xen_set_context(libs, domid, ffi.from_buffer("uint8_t[]", hvm), len(hvm)), "load the registers")
 
     def follow_balloon(self, store: Xenstore) -> None:
@@ -59,11 +63,6 @@ class ContextLoader:
         size = _state(self._libs, self._domid).tot_pages * PAGE_KIB
         if abs(_target(store, self._domid) - size) > SLACK:
             store.write(f"/local/domain/{self._domid}/memory/target", str(round(size / MIB) * MIB))
-
-    def _param(self, param: int) -> int:
-        value = ffi.new("uint64_t *")
-        self._check(lib.xen_get_param(self._libs, self._domid, param, value), f"read HVM parameter {param}")
-        return int(value[0])
 
     def _check(self, rc: int, action: str) -> int:
         return check(rc, f"Cannot {action} of domain {self._domid}")

@@ -59,9 +59,20 @@ int xc_domain_unpause(struct xen_ctrl *c, uint32_t domid)
 
 int xc_domain_shutdown(struct xen_ctrl *c, uint32_t domid, int reason)
 {
-    if (!guest.deferred && !(guest.flags & XEN_STATE_SHUTDOWN))
+    if (guest.flags & XEN_STATE_SHUTDOWN || guest.flags >> 16)
+        return 0; /* the first reason stays */
+    if (guest.deferred)
+        guest.flags |= (uint32_t)reason << 16;
+    else
         fake_stop((uint32_t)reason);
     return 0;
+}
+
+void fake_reply(void)
+{
+    guest.deferred = false;
+    if (guest.flags >> 16)
+        fake_stop(guest.flags >> 16);
 }
 
 /* Does the guest suspend itself by a hypercall? */
@@ -75,9 +86,13 @@ static bool stops_itself(void)
 static int resume(void)
 {
     LOCKED;
-    if (guest.deferred)
+    if (!(guest.flags & XEN_STATE_SHUTDOWN)) {
+        if (guest.cannot_cancel)
+            return set_errno(EINVAL);
+        guest.flags &= 0xffff;
         return 0;
-    if (!(guest.flags & XEN_STATE_SHUTDOWN) || (guest.rax == 1) != stops_itself())
+    }
+    if ((guest.rax == 1) != stops_itself())
         return set_errno(EINVAL);
     guest.rax = 0;
     guest.flags &= XEN_STATE_PAUSED;
@@ -143,8 +158,10 @@ int xc_domain_get_tsc_info(struct xen_ctrl *c, uint32_t domid, uint32_t *mode, u
 int xc_domain_hvm_getcontext(struct xen_ctrl *c, uint32_t domid, uint8_t *buffer, uint32_t size)
 {
     if (!buffer)
-        return CONTEXT_BYTES + 5;
-    if (guest.shell) {
+        return guest.context_size > CONTEXT_BYTES ? (int)sizeof guest.context : CONTEXT_BYTES + 5;
+    if (guest.context_size) {
+        if (size < guest.context_size)
+            return set_errno(ENOSPC);
         memcpy(buffer, guest.context, guest.context_size);
         return (int)guest.context_size;
     }
@@ -169,9 +186,8 @@ int xc_domain_hvm_getcontext_partial(struct xen_ctrl *c, uint32_t domid, uint16_
 
 int xc_hvm_param_get(struct xen_ctrl *c, uint32_t domid, uint32_t index, uint64_t *value)
 {
-    static const uint64_t params[64] = { [1] = STORE_PFN, [17] = 0xfefff };
-
-    *value = index == 0 ? guest.drivers : index == 14 ? guest.sleeps : guest.shell ? guest.params[index] : params[index];
+    guest.params_read++;
+    *value = index == 0 ? guest.drivers : index == 14 ? guest.sleeps : guest.params[index];
     return 0;
 }
 

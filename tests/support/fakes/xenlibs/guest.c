@@ -11,6 +11,8 @@ void fake_reset(uint64_t nr_pfns, uint64_t nr_frames)
 {
     LOCKED;
     guest = (struct guest){ .nr_pfns = nr_pfns, .free_ports = 1000, .prompt = UINT32_MAX };
+    guest.params[1] = STORE_PFN;
+    guest.params[17] = CONSOLE_PFN;
     fake_memory_reset(nr_frames);
     fake_ioreq_reset();
     fake_store_reset();

@@ -8,6 +8,7 @@
 #define MAX_PFNS 4096
 #define PARAMS 40
 #define STORE_PFN 0xfeffc
+#define CONSOLE_PFN 0xfefff
 
 /* The guest's reaction to a suspend request. STOPS_UNANSWERED: it suspends for an earlier, acknowledged one.
  * FREEZES: like Linux with a task that cannot be frozen, it acknowledges, and then handles no watch event until
@@ -17,14 +18,18 @@ enum manner { STOPS, ANSWERS_ONLY, IGNORES, STOPS_UNANSWERED, FREEZES, REFUSES }
 enum call { TYPES, MAP, CALLS };
 
 struct guest {
-    uint32_t flags; /* XEN_STATE_*, the shutdown reason in bits 16-23 */
+    uint32_t flags; /* XEN_STATE_*; in bits 16-23 the shutdown reason, from the beginning of the shutdown on */
     bool gone;
     bool unstarted; /* it has never run */
     uint64_t nr_pfns, tot_pages;
     bool emulated;       /* an HVM guest, which has a device model */
     uint64_t drivers, sleeps; /* its parameters CALLBACK_IRQ and ACPI_S_STATE */
     bool saved;          /* by libxl */
-    bool deferred;       /* a vcpu waits for the device model, so that Xen cannot stop the guest */
+    bool deferred;       /* a vcpu waits for the device model, so that Xen cannot stop the guest; see fake_reply() */
+    bool cannot_cancel;  /* Xen after 4.22, which resumes only a domain whose shutdown is complete */
+    uint64_t params[PARAMS], params_read; /* HVM parameters, other than `drivers` and `sleeps`; calls that read one */
+    uint8_t context[4000];
+    uint32_t context_size; /* 0: the context is a filler */
 
     /* suspend */
     int manner;          /* enum manner */
@@ -69,15 +74,14 @@ struct guest {
     int fail_destroy;   /* errno of destroying it */
 
     /* rollback */
-    bool shell;           /* its pages may be mapped writable, and `params` and `context` are in use */
+    bool shell;           /* its pages may be mapped writable */
     uint64_t max_pages;
     uint64_t shared_info; /* the pfn at which the guest has put that page; 0: none */
     bool blocked[VCPUS];
     int last_port;
     unsigned store_port;  /* of the last XS_INTRODUCE */
-    uint64_t params[PARAMS], tsc_nsec;
-    uint8_t context[1000];
-    uint32_t context_size, policy_entries;
+    uint64_t tsc_nsec;
+    uint32_t policy_entries;
     bool grants_v2;
     uint64_t grants[1024]; /* two frames of version 1 entries, with the flags in bits 15-0 */
 };
@@ -88,6 +92,9 @@ void fake_reset(uint64_t nr_pfns, uint64_t nr_frames);
 
 /* Shut the guest down for `reason`, and fire @releaseDomain. */
 void fake_stop(uint32_t reason);
+
+/* The device model replies to the waiting vCPU, which completes a shutdown that has begun. */
+void fake_reply(void);
 
 /* The guest's freeze timeout expires. It reports nothing, and handles its queued watch events. */
 void fake_refuse(void);

@@ -47,8 +47,16 @@ int xc_evtchn_alloc_unbound(struct xen_ctrl *c, uint32_t domid, uint32_t remote)
 
 int xc_hvm_param_set(struct xen_ctrl *c, uint32_t domid, uint32_t index, uint64_t value)
 {
-    if (index >= PARAMS)
+    enum { ACPI_IOPORTS_LOCATION = 19, VM86_TSS = 35, VM86_TSS_SIZED = 37, TSS_BYTES = 104 };
+
+    if (index >= PARAMS || (index == VM86_TSS_SIZED && value >> 32 < TSS_BYTES))
         return set_errno(EINVAL);
+    if (index == ACPI_IOPORTS_LOCATION && !guest.emulated)
+        return set_errno(ENODEV);
+    if (index == VM86_TSS) {
+        index = VM86_TSS_SIZED;
+        value |= value ? UINT64_C(128) << 32 : 0;
+    }
     guest.params[index] = value;
     return 0;
 }

@@ -18,6 +18,7 @@ import pytest
 from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core.corrections import ACPI_PORTS
 from checkpointd.hypervisor.xen.recovery import cleanup, supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
@@ -25,6 +26,7 @@ from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
+from tests.support.fakes.pvh_checkpoint import acpi_events, set_context
 from tests.support.harness.prerequisites import failure_of, skip_if
 from tests.support.harness.processes import until
 from tests.support.rigs import device_model
@@ -168,8 +170,33 @@ def test_timed_out_forced_suspend_is_cancelled(dom0: Dom0, engine: Attached) -> 
     dom0.guest.deferred = True
     assert engine.suspend(1) == -errno.ETIMEDOUT
     assert engine.resume() == 0
-    dom0.guest.deferred = False
+    dom0.lib.fake_reply()
+    assert not dom0.suspended
     assert engine.suspend() == engine.resume() == 0
+
+
+@pytest.mark.parametrize("end", ["checkpoint", "resume"])
+def test_forced_suspend_that_xen_cannot_cancel_is_pending(dom0: Dom0, engine: Attached, end: str) -> None:
+    dom0.guest.drivers, dom0.guest.deferred, dom0.guest.cannot_cancel = 0, True, True
+    for _ in range(2):
+        assert (engine.suspend(1), engine.resume()) == (-errno.EINPROGRESS, 0)
+        assert engine.domain.suspend_state() is SuspendState.PENDING
+    dom0.lib.fake_reply()
+    assert engine.domain.suspend_state() is SuspendState.SUSPENDED
+    if end == "checkpoint":
+        assert engine.suspend() == 0
+    assert engine.resume() == (end == "resume")
+    assert (dom0.suspended, engine.domain.suspend_state()) == (False, SuspendState.RUNNING)
+
+
+@pytest.mark.parametrize(("events", "ports"), [((0, 0x120), 1), ((0, 0), 0)])
+def test_attach_moves_acpi_ports_that_a_restore_has_reset(
+    dom0: Dom0, model: DeviceModel, tmp_path: Path, events: tuple[int, int], ports: int
+) -> None:
+    dom0.guest.emulated = True
+    set_context(dom0.guest, acpi_events(*events))
+    with closing(Attached(dom0, tmp_path, info=HVM)):
+        assert dom0.guest.params[ACPI_PORTS] == ports
 
 
 @pytest.mark.parametrize("drivers", [0, 1])
@@ -210,8 +237,7 @@ def test_deferred_forced_suspend_under_backpressure_is_pending(dom0: Dom0, engin
     if end == "timeout":
         assert engine.suspend(1) == -errno.ETIMEDOUT
     else:
-        dom0.guest.deferred = False
-        dom0.stop(SUSPEND)
+        dom0.lib.fake_reply()
         assert engine.domain.suspend_state() is SuspendState.SUSPENDED
     if end == "checkpoint":
         assert engine.suspend() == 0

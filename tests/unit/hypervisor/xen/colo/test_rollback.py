@@ -35,7 +35,18 @@ from tests.support.fakes.dom0 import RAM, Dom0
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
-from tests.support.fakes.pvh_checkpoint import CONSOLE, END, FIRST, STATIC, STORE, entry, hvm_context, msrs, tail
+from tests.support.fakes.pvh_checkpoint import (
+    CONSOLE,
+    END,
+    FIRST,
+    STATIC,
+    STORE,
+    entry,
+    hvm_context,
+    msrs,
+    set_context,
+    tail,
+)
 
 NR_PFNS = 800  # of the image; the shell has memory beyond it
 SHARED_INFO = 3
@@ -100,8 +111,7 @@ class Shell:
         self.dom0, self.guest = dom0, dom0.guest
         self.guest.shell, self.guest.flags, self.guest.max_pages = True, lib.XEN_STATE_PAUSED, RAM
         self.guest.params[STORE_PFN], self.guest.params[CONSOLE_PFN] = STORE, CONSOLE
-        ffi.memmove(self.guest.context, hvm_context(0), len(hvm_context(0)))
-        self.guest.context_size = len(hvm_context(0))
+        set_context(self.guest, hvm_context(0))
         dom0.put(f"/libxl/{DOMID}/device/vbd/51712/backend", BACKEND)
         dom0.put(f"{BACKEND}/state", "2")
         self.xenstored = Xenstored(memoryview(ffi.buffer(dom0.lib.fake_page(STORE), PAGE_SIZE)), ocaml=ocaml)

@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.hypervisor.xen.core.corrections import ACPI_PORTS
 from checkpointd.hypervisor.xen.restore.receiver import PIPE_SIZE, XlReceiver
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.writer import record
+from tests.support.fakes.pvh_checkpoint import acpi_events, timers, with_context
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import CONFIG, PATIENT, STATIC, UUID, devices, tail
@@ -37,6 +39,22 @@ def test_finish_with_state_larger_than_the_pipe_leaves_domain_paused(xen: FakeDo
     state = record(LibxlType.EMULATOR_CONTEXT, bytes(2 * PIPE_SIZE))
     receiver.finish(tail(1), state)
     assert (xen.the(UUID)["name"], xen.the(UUID)["pauses"], xen.devices(UUID)) == ("guest", 1, state)
+
+
+@pytest.mark.parametrize(
+    ("received", "loaded"),
+    [
+        (with_context(timers((0x400EC, 0))), with_context(timers((0x400EC, 1)))),
+        (with_context(acpi_events(0, 0x100)), with_context(acpi_events(0, 0x100), {ACPI_PORTS: 1})),
+    ],
+    ids=["deadline", "acpi-ports"],
+)
+def test_finish_corrects_checkpoint_of_previous_release(
+    xen: FakeDomains, receiver: XlReceiver, received: bytes, loaded: bytes
+) -> None:
+    create(receiver)
+    receiver.finish(received, b"")
+    assert xen.the(UUID)["context"] == loaded.hex()
 
 
 def test_finish_after_sigstop_of_secondary_does_not_time_out(xen: FakeDomains, receiver: XlReceiver) -> None:

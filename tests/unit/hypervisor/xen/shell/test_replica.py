@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
-from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib
+from checkpointd.hypervisor.xen.core.lib import Xenstore, lib
 from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
 from checkpointd.hypervisor.xen.shell import creation, replica
@@ -23,7 +23,7 @@ from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.dom0 import Dom0
 from tests.support.fakes.libxen import DOMID
-from tests.support.fakes.pvh_checkpoint import CONSOLE, STATIC, STORE, hvm_context, tail
+from tests.support.fakes.pvh_checkpoint import CONSOLE, STATIC, STORE, hvm_context, set_context, tail
 from tests.support.fakes.xl_configs import xl_config
 from tests.support.fakes.xl_guest import UUID, failover_log_in
 
@@ -40,8 +40,7 @@ class Standby:
         self.guest, self.store = dom0.guest, store
         self.guest.shell, self.guest.flags, self.guest.blocked = True, lib.XEN_STATE_PAUSED, [True, True]
         self.guest.params[STORE_PFN], self.guest.params[CONSOLE_PFN] = STORE, CONSOLE
-        ffi.memmove(self.guest.context, hvm_context(0), len(hvm_context(0)))
-        self.guest.context_size = len(hvm_context(0))
+        set_context(self.guest, hvm_context(0))
         dom0.put(f"{HOME}/name", SHELL)
         dom0.put(f"/libxl/{DOMID}/device/vif/0/backend", f"/local/domain/0/backend/vif/{DOMID}/0")
         dom0.put(f"/local/domain/0/backend/vif/{DOMID}/0/mac", "00:16:3e:00:00:02")
