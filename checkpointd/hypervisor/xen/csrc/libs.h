@@ -239,6 +239,13 @@ static inline bool xen_is_suspended(const struct xen_dominfo *info)
            && (info->flags >> 16 & 0xff) == XEN_SHUTDOWN_SUSPEND;
 }
 
+/* Has Xen begun a forced suspend that waits for the device model? It reports the reason from the beginning on. */
+static inline bool xen_is_suspending(const struct xen_dominfo *info)
+{
+    return (info->flags & (XEN_STATE_SHUTDOWN | XEN_STATE_DYING)) == 0 && (info->emulated & XEN_EMULATES_PM) != 0
+           && (info->flags >> 16 & 0xff) == XEN_SHUTDOWN_SUSPEND;
+}
+
 /* Terminated: dying, or shut down for any reason other than a suspend. */
 static inline bool xen_is_ended(const struct xen_dominfo *info)
 {

@@ -14,7 +14,7 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -52,6 +52,7 @@ class DomainState:
     suspended: bool
     ended: EndReason | None
     has_device_model: bool = False
+    suspending: bool = field(default=False, kw_only=True)  # it suspends when its device model replies to a vCPU
 
 
 class IoreqServerError(HypervisorError):
@@ -141,7 +142,8 @@ class XenDomainOps:
             return None
         self._xen.check(rc, f"Cannot query domain {domid}")
         suspended, emulated = bool(lib.xen_is_suspended(info)), bool(lib.xen_has_emulator(info))
-        return DomainState(str(uuid.UUID(bytes=bytes(info.handle))), suspended, self._end_of(info.flags), emulated)
+        handle, suspending = str(uuid.UUID(bytes=bytes(info.handle))), bool(lib.xen_is_suspending(info))
+        return DomainState(handle, suspended, self._end_of(info.flags), emulated, suspending=suspending)
 
     def destroy_ioreq_server(self, domid: int, server: int) -> bool:
         rc = self._xen.lib.xen_ioreq_destroy(self._libs, domid, server)
@@ -441,7 +443,11 @@ def recover(
             late,
         )
     done += await_late_suspend(partial(poll_late_suspend, run_dir, state, ops), late, clock, sleep)
-    if late == result.late:
+    if result.late and (domain := ops.query(domid)) and domain.suspending:
+        done.append(
+            "left a suspend that waits for the guest's QEMU (if the guest stays suspended, repeat this command)"
+        )
+    elif late == result.late:
         remove_stale_state(run_dir, state)
     return done
 

@@ -146,6 +146,7 @@ class DomainPolled:
     ended: EndReason | None
     _: KW_ONLY
     suspended: bool  # and not for a save or migration by another tool
+    suspending: bool = False  # Xen completes its suspend when its device model replies, however late
     io_error: bool = False  # it has ended, and may have received an error from a volume before
     has_device_model: bool = False
     device_model_lost: bool = False
@@ -274,6 +275,7 @@ class SupervisorMachine:
         self._cleaned = self._frozen = False  # from the last result of CleanUp
         self._unplug_done = False
         self._done: list[str] = []  # the cleanup steps, for the secondary's log
+        self._late = 0.0  # s that the guest may take to obey the dead engine's suspend request
         self._late_until: float | None = None  # the guest may suspend for the dead engine until then
         self._ended: tuple[EndReason, float] | None = None  # why the guest has ended, and until when that is reported
         self._keeps_replica = False  # an I/O error may have caused that end, so a failover replaces END
@@ -375,7 +377,7 @@ class SupervisorMachine:
             case CleanupDone(done, late):
                 self._cleaned, self._frozen = True, False
                 self._done += done
-                self._late_until = now + late if late else None
+                self._late, self._late_until = late, now + late if late else None
                 return [Unplug()]
             case UnplugDone():
                 self._unplug_done = True
@@ -386,6 +388,8 @@ class SupervisorMachine:
                 self._late_until = None
                 return [RemoveState()]
             case DomainPolled():
+                if event.suspending and self._late_until is not None:
+                    self._late_until = now + self._late
                 return self._notify(event, now)
             case PeerReply(message):
                 self._last_reply = now

@@ -321,6 +321,7 @@ class EngineMonitor:
         return m.DomainPolled(
             domain.ended,
             suspended=suspended,
+            suspending=domain.suspending,
             io_error=io_error,
             has_device_model=domain.has_device_model,
             device_model_lost=domain.has_device_model and self._has_lost_device_model(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import socket
 import struct
 import subprocess
@@ -19,11 +20,12 @@ from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.core.corrections import ACPI_PORTS
-from checkpointd.hypervisor.xen.recovery import cleanup, supervisor
+from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
-from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
+from checkpointd.util.proc import HostIdentity
+from tests.support.fakes.dom0 import SUSPEND, UUID, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
 from tests.support.fakes.pvh_checkpoint import acpi_events, set_context
@@ -521,3 +523,19 @@ def test_promotion_continues_a_device_model_that_was_started_stopped(
     with closing(LocalXenDomains(dom0.libs)) as local:
         local.resume_device_model(DOMID)
     assert model.runs
+
+
+@pytest.mark.parametrize("cannot_cancel", [False, True])
+def test_dead_engines_forced_suspend_is_resumed_however_late_it_completes(
+    dom0: Dom0, model: DeviceModel, ops: XenDomainOps, tmp_path: Path, *, cannot_cancel: bool
+) -> None:
+    guest = dom0.guest
+    guest.emulated, guest.deferred, guest.cannot_cancel = True, True, cannot_cancel
+    guest.flags = SUSPEND << 16
+    engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, HostIdentity("earlier boot", 1, 1)))
+    clock = itertools.count(step=60).__next__
+    assert "waits for the guest's QEMU" in cleanup.recover(tmp_path, DOMID, ops, clock=clock)[-1]
+    dom0.lib.fake_reply()
+    assert dom0.suspended
+    assert "resumed the guest" in cleanup.recover(tmp_path, DOMID, ops, clock=clock)
+    assert (dom0.suspended, engine_state.load(tmp_path, DOMID)) == (False, None)

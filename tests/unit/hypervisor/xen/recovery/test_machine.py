@@ -262,6 +262,16 @@ def test_late_suspend_is_polled_until_its_window_ends() -> None:
     assert kinds(machine.handle(m.RetryTick(), 6)) == [m.PollDomain]
 
 
+def test_forced_suspend_is_polled_for_as_long_as_it_waits_for_the_device_model() -> None:
+    machine = recovering()
+    complete_cleanup(machine, 0, late=5)
+    for now in range(1, 600):
+        assert m.PollLateSuspend in kinds(machine.handle(m.RetryTick(), now))
+        machine.handle(m.DomainPolled(None, suspended=False, suspending=True, has_device_model=True), now)
+    assert m.PollLateSuspend in kinds(machine.handle(m.RetryTick(), 603))
+    assert m.RemoveState in kinds(machine.handle(m.RetryTick(), 604))
+
+
 def test_resolved_late_suspend_is_no_longer_polled() -> None:
     machine = recovering()
     complete_cleanup(machine, 0, late=5)
