@@ -7,8 +7,8 @@ XEN, NATIVE = "checkpointd/hypervisor/xen/csrc", "checkpointd/native/csrc"
 # Not a Python module, but a library for QEMU. The Debian package moves it to /usr/lib/checkpointd.
 INTERPOSER = Extension(
     "checkpointd.qemu-interposer",
-    sources=[f"{XEN}/interposer/interposer.c"],
-    depends=[f"{XEN}/interposer.h", f"{NATIVE}/strict.h"],
+    sources=[f"{XEN}/device_state.c", *(f"{XEN}/interposer/{name}.c" for name in ("interposer", "disks", "incoming"))],
+    depends=[f"{XEN}/device_state.h", f"{XEN}/interposer.h", f"{XEN}/interposer/wrappers.h", f"{NATIVE}/strict.h"],
     include_dirs=[XEN, NATIVE],
     extra_compile_args=["-O2", "-std=gnu11", "-Wall", "-Wextra", "-D_GNU_SOURCE"],
     extra_link_args=["-pthread", "-ldl"],

@@ -295,7 +295,7 @@ class LightEpochStatus:
     full: Mapping[str, int] = field(default_factory=dict)  # the others, by their cause
     audits: int = 0  # full ones that were compared with the prediction of a light one
     mismatches: int = 0  # failed audits; the first one ends light epochs for this QEMU
-    advice: Problem | None = None  # `full-epochs`, if most of the last ones were full; the health is unaffected
+    advice: Problem | None = None  # `full-epochs` or `no-write-cache`; the health is unaffected
 
 
 @serializable

@@ -183,6 +183,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["guest-throttled"], "Guest is throttled"]
     | Annotated[Literal["suspend-dominates"], "Guest's suspend dominates"]
     | Annotated[Literal["full-epochs"], "Most epochs are full ones"]
+    | Annotated[Literal["no-write-cache"], "Guest has no write cache"]
     | Annotated[Literal["light-epoch-mismatch"], "Light epoch has failed its audit"]
     | Annotated[Literal["device-model-lost"], "Device model has exited"]
     | Annotated[Literal["device-model-memory"], "Device model uses too much memory"]

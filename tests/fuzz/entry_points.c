@@ -112,6 +112,7 @@ int fuzz_device_state(const uint8_t *base, uint32_t length, const uint8_t *saved
         xen_state_matches(ours, length, layout, theirs, saved_length, differing);
         check_name(differing);
     }
+    xen_state_drop_vlan_filters(same, length);
     free(layout);
     free(theirs);
     free(same);

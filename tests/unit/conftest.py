@@ -18,6 +18,7 @@ from tests.support.fakes.dom0 import Dom0, FakeSupervisor
 from tests.support.fakes.hypervisor import Guest, compile_fake
 from tests.support.fakes.xl import FakeDomains, install
 from tests.support.oracles.leaks import nothing_leaks
+from tests.support.rigs.virtio_engine import VirtioHost
 from tests.support.rigs.virtio_qemu import FAKE, QemuBuild, compile_preload, system_roots
 
 # Deterministic examples, without time limits.
@@ -86,5 +87,12 @@ def ops(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> Iterator[XenDomainOps]:
 @pytest.fixture(scope="session", params=system_roots(), ids=lambda root: "system" if root == Path("/") else "other")
 def qemu_build(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> QemuBuild:
     """Each QEMU for Xen that this machine has."""
-    fake = compile_preload(tmp_path_factory.mktemp("qemu-xen") / "qemu_xen.so", FAKE.read_text(encoding="ascii"))
+    fake = compile_preload(tmp_path_factory.mktemp("qemu-xen") / "qemu_xen.so", FAKE)
     return QemuBuild(request.param, fake)
+
+
+@pytest.fixture
+def virtio_host(dom0: Dom0, qemu_build: QemuBuild, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VirtioHost]:
+    with ExitStack() as made:
+        yield VirtioHost(dom0, qemu_build, made, lambda: tmp_path_factory.mktemp("q"))  # a socket's path must be short
+    assert dom0.guest.mapped == 0, "a ring is still mapped"

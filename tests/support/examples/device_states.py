@@ -28,7 +28,7 @@ def recorded() -> dict[str, bytes]:
 
 
 def record(root: Path, directory: Path) -> None:
-    build = QemuBuild(root, compile_preload(directory / "fake.so", FAKE.read_text(encoding="ascii")))
+    build = QemuBuild(root, compile_preload(directory / "fake.so", FAKE))
     with open(syscalls.memfd_create("guest"), "r+b") as memory:
         memory.truncate(RAM * PAGE)
         qemu = VirtioQemu(build, directory, memory.fileno())

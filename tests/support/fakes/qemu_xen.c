@@ -2,9 +2,11 @@
  * A library that lets Debian's unchanged QEMU for Xen run with `accel=xen`, but without Xen. It is preloaded after the
  * interposer, and hides the functions of Xen's libraries that QEMU calls. The test acts as Xen and as the guest.
  *
- * It also hides fdatasync(), so that the test decides when a write is durable.
+ * It also hides sync_file_range() and fdatasync(), so that the test decides when a write reaches the storage, and when
+ * it is durable.
  */
 #include <errno.h>
+#include <fcntl.h>
 #include <pthread.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -188,17 +190,30 @@ int xendevicemodel_modified_memory(void *handle, uint16_t domid, uint64_t first,
 
 /* ------------------------------------------------------------ disks */
 
-int fdatasync(int fd)
+static int wait_for_test(int64_t offset, int64_t length)
 {
     static pthread_mutex_t one_at_a_time = PTHREAD_MUTEX_INITIALIZER;
+    int64_t range[] = { offset, length };
     uint8_t error = 0;
 
-    if (!shared->holds_flushes)
-        return 0;
     pthread_mutex_lock(&one_at_a_time);
-    if (send(shared->flushes, "F", 1, 0) != 1 || recv(shared->flushes, &error, 1, 0) != 1)
+    if (send(shared->storage, range, sizeof range, 0) != sizeof range || recv(shared->storage, &error, 1, 0) != 1)
         abort();
     pthread_mutex_unlock(&one_at_a_time);
     errno = error;
     return error ? -1 : 0;
+}
+
+/* Without all three flags, Linux may skip a page or return early. */
+int sync_file_range(int fd, off64_t offset, off64_t length, unsigned flags)
+{
+    bool is_synchronous = flags == (SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER);
+
+    return shared->holds_write_backs && is_synchronous ? wait_for_test(offset, length) : 0;
+}
+
+int fdatasync(int fd)
+{
+    __atomic_add_fetch(&shared->flushes, 1, __ATOMIC_SEQ_CST);
+    return shared->holds_flushes ? wait_for_test(0, 0) : 0;
 }

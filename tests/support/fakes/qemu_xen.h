@@ -24,10 +24,12 @@ struct shared {
     uint64_t irq_changes;     /* of ISA and INTx lines */
     uint8_t dirty[4096];      /* by pfn: QEMU has reported a write */
     bool holds_flushes;       /* each fdatasync() waits for the test. Otherwise it succeeds at once */
+    bool holds_write_backs;   /* likewise each sync_file_range() */
+    uint64_t flushes;         /* the number of calls of fdatasync() */
 
     /* Set before QEMU starts. */
     uint64_t ram_pages;
     int memory;  /* the file with the guest's first `ram_pages` pages */
     int events;  /* a socket: the local port of each event, in both directions */
-    int flushes; /* a socket: a byte for each held flush, and its errno in reply */
+    int storage; /* a socket: the offset and length of each held call, both 0 for a flush, and its errno in reply */
 };

@@ -13,9 +13,11 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from checkpointd import native
 from checkpointd.daemon.status import LightEpochStatus
+from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
 from checkpointd.util import syscalls
@@ -24,7 +26,7 @@ from tests.support.fakes.hypervisor import KEY, staged
 from tests.support.fakes.libxen import DOMID
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.virtio_guest import VirtioGuest
-from tests.support.rigs.virtio_qemu import PAGE, VirtioQemu, ffi
+from tests.support.rigs.virtio_qemu import INTERPOSER, PAGE, QemuBuild, VirtioQemu, ffi, planted_interposer
 
 LIGHT = "light"
 # The causes of full epochs that a stall of the machine can produce at any time.
@@ -168,3 +170,42 @@ class VirtioEngine:
             memory.write(self.memory)
             qemu = VirtioQemu(self.qemu.build, directory, memory.fileno(), devices=self.qemu.devices, state=self.state)
         return VirtioGuest(qemu)
+
+
+class VirtioHost:
+    """Starts a guest and its engines, and closes them at the end of the test."""
+
+    def __init__(self, dom0: Dom0, build: QemuBuild, made: ExitStack, directories: Callable[[], Path]) -> None:
+        self.dom0, self.build, self._made, self._new_directory = dom0, build, made, directories
+
+    def start(
+        self, devices: Sequence[str] = (), interposer: Path | None = INTERPOSER, state: bytes = b""
+    ) -> VirtioGuest:
+        """Return a guest that has not booted, or that continues from `state`."""
+        directory, memory = self._new_directory(), self.dom0.lib.fake_frames()
+        qemu = VirtioQemu(self.build, directory, memory, interposer=interposer, devices=devices, state=state)
+        self._made.callback(qemu.close)
+        for module in (domains, xen):
+            self._made.enter_context(mock.patch.object(module, "EMULATORS", bytes(directory)))
+        return VirtioGuest(qemu, self.dom0.lib.fake_dirty)
+
+    def attach(self, guest: VirtioGuest) -> VirtioEngine:
+        engine = VirtioEngine(self.dom0, guest)
+        self._made.callback(engine.close)
+        self._made.callback(guest.qemu.cont)  # after a failure, the engine must not wait for a hung QEMU
+        return engine
+
+    def protect(self, devices: Sequence[str] = (), *, interposer: Path | None = INTERPOSER) -> VirtioEngine:
+        guest = self.start(devices, interposer=interposer)
+        guest.boot()
+        return self.attach(guest)
+
+    def take_over(self, engine: VirtioEngine) -> VirtioEngine:
+        """Kill the guest of `engine`, and protect the one that continues from its replica, with an empty disk."""
+        engine.close()
+        engine.qemu.kill()
+        engine.qemu.memory[:] = engine.memory
+        return self.attach(self.start(engine.qemu.devices, state=engine.state))
+
+    def protect_with(self, fault: tuple[str, str]) -> VirtioEngine:
+        return self.protect(interposer=planted_interposer(self._new_directory(), *fault))

@@ -23,7 +23,7 @@ NEXT, WRITABLE = 1, 2  # flags of a descriptor (2.7.5)
 ACKNOWLEDGED, DRIVER_OK, FEATURES_OK = 0x3, 0x4, 0x8  # the device status (2.1)
 
 # Feature bits (5.1.3, 5.6.3 and 6).
-EVENT_INDEX, VERSION_1, PACKED = 1 << 29, 1 << 32, 1 << 34
+CTRL_VLAN, EVENT_INDEX, VERSION_1, PACKED = 1 << 19, 1 << 29, 1 << 32, 1 << 34
 NET_FEATURES = sum(1 << bit for bit in (5, 15, 16, 17, 18, 21, 27)) | EVENT_INDEX  # among them the control queue
 SCSI_FEATURES = 0x6 | EVENT_INDEX | VERSION_1  # HOTPLUG and CHANGE
 
@@ -35,6 +35,7 @@ RESPONSE_AT, RESPONSE_BYTES, DATA_AT = 256, 108, PAGE  # in the slot of a SCSI r
 BLOCK = 4096  # bytes in each read and write
 SECTORS = BLOCK // 512
 GOOD, CHECK_CONDITION = 0, 2  # SCSI status
+WCE = 4  # the bit of the caching page that enables the write cache
 
 
 class Device(NamedTuple):
@@ -143,6 +144,7 @@ class VirtioGuest:
 
     def __init__(self, qemu: VirtioQemu, on_write: Callable[[int], object] = id) -> None:
         self.qemu, self._on_write = qemu, on_write
+        self.filters_vlans = False  # known after start_nic()
         self.rx, self.tx, self.net_control = (Queue(self, NIC, number) for number in range(3))
         self.scsi_control, self.scsi_events, self.requests = (Queue(self, SCSI, number) for number in range(3))
         self.queues = self.rx, self.tx, self.net_control, self.scsi_control, self.scsi_events, self.requests
@@ -207,7 +209,8 @@ class VirtioGuest:
 
         self._enable(NIC)
         self.set_nic_status(ACKNOWLEDGED)
-        write(4, 4, NET_FEATURES)
+        self.filters_vlans = bool(offered := self.qemu.io(Space.PORT, NIC.ports, 4) & CTRL_VLAN)
+        write(4, 4, NET_FEATURES | offered)
         write(20, 2, 0)  # the entry of its configuration vector
         for queue in self.queues[:3]:
             write(14, 2, queue.number)
@@ -310,9 +313,8 @@ class VirtioGuest:
         self.submit(bytes(6))  # TEST UNIT READY
         self.requests.drain()
 
-    def synchronize_cache(self) -> None:
-        self.submit(b"\x35")
-        self.requests.drain()
+    def synchronize_cache(self) -> int:
+        return self.submit(b"\x35")
 
     def write(self, block: int, data: bytes, *, parts: int = 1, notify: bool = True) -> int:
         return self.submit(struct.pack(">BxIxHx", 0x2A, block * SECTORS, SECTORS), data, parts=parts, notify=notify)
@@ -320,18 +322,29 @@ class VirtioGuest:
     def write_same(self, block: int, sector: bytes) -> int:
         return self.submit(struct.pack(">BxIxHx", 0x41, block * SECTORS, SECTORS), sector)
 
-    def read(self, block: int) -> bytes:
-        slot = self.submit(struct.pack(">BxIxHx", 0x28, block * SECTORS, SECTORS), reads=BLOCK)
+    def _execute(self, command: bytes, data: bytes = b"", *, reads: int = 0) -> bytes:
+        """Wait for a command that must succeed, and return its data."""
+        slot = self.submit(command, data, reads=reads)
         self.requests.drain()
         assert self.status(slot) == GOOD
-        return self.load(self.requests.address(slot) + DATA_AT, BLOCK)
+        return self.load(self.requests.address(slot) + DATA_AT, reads)
 
-    def enable_write_cache(self) -> None:
-        """Send MODE SELECT with the caching page, in which only WCE is set (SBC-3, section 6.5.5)."""
-        pages = bytes(4) + b"\x08\x12\x04".ljust(20, b"\0")
-        slot = self.submit(struct.pack(">BBxxBx", 0x15, 0x10, len(pages)), pages)
-        self.requests.drain()
-        assert self.status(slot) == GOOD
+    def read(self, block: int) -> bytes:
+        return self._execute(struct.pack(">BxIxHx", 0x28, block * SECTORS, SECTORS), reads=BLOCK)
+
+    def set_write_cache(self, *, enabled: bool, is_long: bool = False) -> None:
+        """Send MODE SELECT (6), or (10) if `is_long`, with the caching page (SBC-3, section 6.5.5)."""
+        pages = bytes(8 if is_long else 4) + bytes([0x08, 0x12, WCE * enabled]).ljust(20, b"\0")
+        layout, code = (">BB5xHx", 0x55) if is_long else (">BBxxBx", 0x15)
+        self._execute(struct.pack(layout, code, 0x10, len(pages)), pages)
+
+    def has_write_cache(self) -> bool:
+        """Send MODE SENSE (6) for the caching page, without block descriptors."""
+        return bool(self._execute(struct.pack(">BBBxBx", 0x1A, 0x08, 0x08, 24), reads=24)[6] & WCE)
+
+    def write_same_limit(self) -> int:
+        """Return the maximum length of WRITE SAME in bytes, from the Block Limits page (SBC-3, section 6.6.3)."""
+        return 512 * int.from_bytes(self._execute(struct.pack(">BBBHx", 0x12, 1, 0xB0, 64), reads=64)[36:44])
 
     def reset_disk(self) -> None:
         """Send the task management function LOGICAL UNIT RESET (5.6.6.2)."""

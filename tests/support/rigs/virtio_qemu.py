@@ -11,6 +11,7 @@ import os
 import select
 import shlex
 import socket
+import struct
 import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -32,10 +33,13 @@ from tests.support.rigs import device_model
 ROOT_VARIABLE = "TEST_QEMU_ROOT"  # a directory with another Debian system, whose QEMU is tested too
 SCRIPT = ROOT / "deploy/xen/qemu-checkpointd"
 INTERPOSER = ROOT / "checkpointd/qemu-interposer.so"
+INTERPOSER_SOURCES = XEN / "device_state.c", *sorted(XEN.glob("interposer/*.c"))
 FAKE = ROOT / "tests/support/fakes/qemu_xen.c"
 PAGE = 4096  # bytes
 DISK_BYTES = 256 << 10
 VCPUS = 2
+STORAGE_CALL = struct.Struct("qq")
+FLUSH = slice(None)
 # ioreq_t's flags, public/hvm/ioreq.h.
 READY, READS = 0x01, 0x20
 TIME_OFFSET = 7  # IOREQ_TYPE_TIMEOFFSET
@@ -59,27 +63,30 @@ def system_roots() -> list[Path]:
     return [Path("/"), *([Path(other).absolute()] if other else [])]
 
 
-def compile_preload(library: Path, source: str) -> Path:
+def compile_preload(library: Path, *sources: Path) -> Path:
     """Build a library for QEMU. It gets no CFLAGS, because QEMU does not load the runtime of a sanitizer."""
-    compiler, includes = os.environ.get("CC", "cc").split(), [f"-I{place}" for place in (FAKE.parent, CSRC, XEN)]
-    command = [*compiler, *FLAGS, "-O0", *includes, "-x", "c", "-", "-o", str(library)]
-    subprocess.run(command, input=source, text=True, check=True)
+    includes = [f"-I{place}" for place in (FAKE.parent, CSRC, XEN, XEN / "interposer")]
+    subprocess.run([*os.environ.get("CC", "cc").split(), *FLAGS, "-O0", *includes, *sources, "-o", library], check=True)
     return library
 
 
 def planted_interposer(directory: Path, correct: str, faulty: str) -> Path:
     """Build the interposer with one piece of its source replaced."""
-    source = (XEN / "interposer/interposer.c").read_text(encoding="ascii")
-    assert source.count(correct) == 1, f"the interposer no longer has `{correct}` exactly once"
-    return compile_preload(directory / "planted.so", source.replace(correct, faulty))
+    texts = {directory / source.name: source.read_text(encoding="ascii") for source in INTERPOSER_SOURCES}
+    assert "".join(texts.values()).count(correct) == 1, f"the interposer no longer has `{correct}` exactly once"
+    for copy, text in texts.items():
+        copy.write_text(text.replace(correct, faulty))
+    return compile_preload(directory / "planted.so", *texts)
 
 
-def install_script(prefix: Path, qemu: str) -> Path:
-    """Return a copy of the script that searches `prefix`/usr instead of /usr. Its QEMU is the shell command `qemu`."""
+def install_script(prefix: Path, qemu: str, source: Path = SCRIPT) -> Path:
+    """Return a copy of the script `source` that searches `prefix`/usr instead of /usr. Its QEMU is the shell command
+    `qemu`.
+    """
     script, program = prefix / SCRIPT.name, prefix / device_model.PROGRAM.relative_to("/")
     program.parent.mkdir(parents=True)
     program.write_text(f"#!/bin/sh\n{qemu}\n")
-    script.write_text(SCRIPT.read_text(encoding="ascii").replace("/usr/", f"{prefix}/usr/"))
+    script.write_text(source.read_text(encoding="ascii").replace("/usr/", f"{prefix}/usr/"))
     for each in (script, program):
         each.chmod(0o755)
     return script
@@ -94,10 +101,11 @@ def install_interposer(prefix: Path, interposer: Path, directory: str = "usr/lib
 
 @dataclass(frozen=True)
 class QemuBuild:
-    """The QEMU of the system at `root`. `fake`: the compiled qemu_xen.c."""
+    """The QEMU of the system at `root`. `fake`: the compiled qemu_xen.c. `script` starts it."""
 
     root: Path
     fake: Path
+    script: Path = SCRIPT
 
     @property
     def command(self) -> list[str]:
@@ -148,24 +156,24 @@ class VirtioQemu(device_model.QemuProcess):
         self.disk.write_bytes(bytes(DISK_BYTES))
         self.memory = mmap.mmap(memory, RAM * PAGE)
         qemu = f'LD_PRELOAD="${{LD_PRELOAD-}}:{build.fake}" exec {shlex.join(build.command)} "$@"'
-        script = install_script(directory, qemu)
+        script = install_script(directory, qemu, build.script)
         if interposer:
             install_interposer(directory, interposer)
         with ExitStack() as inherited:
             ours, theirs = zip(*(socket.socketpair() for _ in range(3)), strict=True)
-            self._events, self._flushes, self.wire = ours
+            self._events, self._storage, self.wire = ours
             for each in ours:
                 each.settimeout(TIMEOUT)
-            events, flushes, wire = (inherited.enter_context(each).fileno() for each in theirs)
+            events, storage, wire = (inherited.enter_context(each).fileno() for each in theirs)
             shared, incoming = (syscalls.memfd_create(name) for name in ("shared", "state"))
             for each in (shared, incoming):
                 inherited.callback(os.close, each)
             os.pwrite(incoming, state, 0)
-            self._share(shared, memory=memory, events=events, flushes=flushes)
+            self._share(shared, memory=memory, events=events, storage=storage)
             process = subprocess.Popen(
                 [script, *libxl_arguments(directory, wire, devices), *(("-incoming", f"fd:{incoming}") * bool(state))],
                 stdin=subprocess.DEVNULL,
-                pass_fds=(memory, events, flushes, wire, shared, incoming),
+                pass_fds=(memory, events, storage, wire, shared, incoming),
                 env={**os.environ, "QEMU_XEN_FD": str(shared)},
             )
         try:
@@ -190,7 +198,7 @@ class VirtioQemu(device_model.QemuProcess):
 
     def close(self) -> None:
         self.kill()
-        for each in (self._events, self._flushes, self.wire, self.memory):
+        for each in (self._events, self._storage, self.wire, self.memory):
             each.close()
         del self.shared
 
@@ -224,13 +232,21 @@ class VirtioQemu(device_model.QemuProcess):
         """The number of MSIs so far, by their vector."""
         return list(self.shared.interrupts)
 
-    # ------------------------------------------------------------ the storage, if `shared.holds_flushes`
+    # ------------------------------------------------------------ the storage
+
+    def hold_storage(self, *, held: bool = True) -> None:
+        """Let each later flush and write-back wait for end_storage_call()."""
+        self.shared.holds_flushes = self.shared.holds_write_backs = held
 
     @property
-    def is_flushing(self) -> bool:
-        return bool(select.select([self._flushes], [], [], 0)[0])
+    def storage_call(self) -> slice | None:
+        """The bytes of the disk that the waiting write-back covers, or FLUSH. None: no call waits."""
+        if not select.select([self._storage], [], [], 0)[0]:
+            return None
+        offset, length = STORAGE_CALL.unpack(self._storage.recv(STORAGE_CALL.size, socket.MSG_PEEK))
+        return slice(offset, offset + length) if length else FLUSH
 
-    def end_flush(self, error: int = 0) -> None:
-        """Wait for a call of fdatasync(), and let it return. `error`: an errno, or 0."""
-        assert self._flushes.recv(1)
-        self._flushes.sendall(bytes([error]))
+    def end_storage_call(self, error: int = 0) -> None:
+        """Wait for a flush or a write-back, and let it return. `error`: an errno, or 0."""
+        assert self._storage.recv(STORAGE_CALL.size)
+        self._storage.sendall(bytes([error]))

@@ -125,6 +125,7 @@ static struct section section_at(const uint8_t *state, uint32_t at, uint32_t len
 #define DESCRIPTOR_SIZE 16u
 #define RING_INDEX      2u    /* the offset of idx in either ring */
 #define NET_ANNOUNCE    0x02u /* VIRTIO_NET_S_ANNOUNCE */
+#define NET_CTRL_VLAN   19u   /* the number of the feature bit VIRTIO_NET_F_CTRL_VLAN */
 
 /* Offsets of the lowest bytes of two fields in QEMU's vmstate_virtio_net_device. */
 #define NET_TX_WAITING 9u
@@ -133,6 +134,7 @@ static struct section section_at(const uint8_t *state, uint32_t at, uint32_t len
 /* Subsections of QEMU's vmstate_virtio: their type, the length of their name, and that name. */
 #define RING_ADDRESSES "\x05\x11virtio/virtqueues"
 #define PACKED_RINGS   "\x05\x18virtio/packed_virtqueues"
+#define ALL_FEATURES   "\x05\x15virtio/64bit_features"
 
 static const struct xen_queue net_queues[XEN_DEVICE_QUEUES] = {
     { .has_requests = false },                       /* receive */
@@ -329,6 +331,31 @@ void xen_state_set_index(uint8_t *state, const struct xen_queue *queue, uint16_t
 {
     state[queue->index_at] = (uint8_t)(index >> 8);
     state[queue->index_at + 1] = (uint8_t)index;
+}
+
+/* Clear a bit of the big-endian number of `size` bytes at the reader's position, if that is within its section. */
+static void clear_bit(uint8_t *state, const struct reader *r, unsigned size, unsigned bit)
+{
+    if (r->at + size <= r->end)
+        state[r->at + size - 1 - bit / 8] &= (uint8_t)~(1u << bit % 8);
+}
+
+void xen_state_drop_vlan_filters(uint8_t *state, uint32_t length)
+{
+    for (uint32_t at = FILE_HEADER_SIZE; at < length;) {
+        struct section section = section_at(state, at, length);
+        struct reader r = { state, section.data, section.end };
+
+        if (section.kind == VIRTIO_NET && parse_pci(&r, &(struct pci_device){ 0 })) {
+            r.at += 2 + 1 + 1 + 2; /* the configuration's vector, the status, the ISR, and the selected queue */
+            clear_bit(state, &r, 4, NET_CTRL_VLAN);
+            if (find(&r, ALL_FEATURES)) {
+                r.at += 4; /* the subsection's version */
+                clear_bit(state, &r, 8, NET_CTRL_VLAN);
+            }
+        }
+        at = section.end;
+    }
 }
 
 /* Copy the bits of a virtio device that change without an access, and whose old values are harmless. `ours` and

@@ -48,6 +48,10 @@ enum xen_parse_result xen_state_parse(const uint8_t *state, uint32_t length, str
 /* Store `index` as the last_avail_idx of `queue`, in the state from which that was parsed. */
 void xen_state_set_index(uint8_t *state, const struct xen_queue *queue, uint16_t index);
 
+/* Clear VIRTIO_NET_F_CTRL_VLAN in the features of each NIC. QEMU 7.2 empties the VLAN filter of a NIC with that feature
+ * when it loads its state, and otherwise accepts all VLANs. The guest can still use the filter's commands. */
+void xen_state_drop_vlan_filters(uint8_t *state, uint32_t length);
+
 /* Does `predicted`, from which `layout` was parsed, equal `saved` in all that the guest can have observed? Overwrites
  * the other bits of its virtio devices. If they differ, `differing` receives the name of the first such section. */
 bool xen_state_matches(uint8_t *predicted, uint32_t predicted_length, const struct xen_device_layout *layout,

@@ -222,7 +222,7 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
     struct xen_emulator *e = d->emulator;
     struct record header = { .type = EMULATOR_CONTEXT, .emulator = QEMU };
     const uint8_t *predicted = NULL;
-    uint64_t length, padded;
+    uint64_t length, padded, trailer = d->light ? XEN_TRAILER_SIZE : 0;
     uint32_t signature;
     int64_t rc;
 
@@ -234,7 +234,7 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
     if (rc < 0)
         return rc;
     length = (uint64_t)rc;
-    padded = (sizeof header + length + 7) / 8 * 8;
+    padded = (sizeof header + length + trailer + 7) / 8 * 8;
     if (padded > capacity)
         return -ENOSPC;
     if (predicted)
@@ -244,6 +244,9 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
     memcpy(&signature, buffer + sizeof header, sizeof signature);
     if (signature != SIGNATURE)
         return -EPROTO;
+    if (trailer)
+        xen_light_write_trailer(d->light, buffer + sizeof header + length);
+    length += trailer;
     header.length = (uint32_t)length + 8;
     memcpy(buffer, &header, sizeof header);
     memset(buffer + sizeof header + length, 0, padded - sizeof header - length);

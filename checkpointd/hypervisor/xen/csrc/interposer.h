@@ -20,10 +20,13 @@
 #include <unistd.h>
 
 /* The memfd's name. A QEMU keeps its interposer across upgrades, so increment the number with any change of the page,
- * or of what counts as an access. An engine then does not find the page, and takes full epochs. */
+ * or of what counts as an access. An engine then does not find the page, and takes full epochs. A member can be
+ * appended without that, if zero is correct for an interposer that lacks it. */
 #define XEN_INTERPOSER_NAME "checkpointd-interposer-1"
 #define XEN_INTERPOSER_SIZE 4096 /* bytes */
 #define XEN_DOORBELLS 32         /* two for each virtio device: a legacy and a modern one */
+#define XEN_DISKS 16             /* SCSI IDs; libxl passes sda to sdp to QEMU */
+#define XEN_ALL_DISKS 0xffff     /* a bit for each */
 #define XEN_PARK_LIMIT 1         /* s after which a parked main loop continues, in case the engine hangs */
 
 enum xen_loop_request {
@@ -61,6 +64,9 @@ struct xen_interposer_page {
     _Atomic uint32_t request;      /* a futex; enum xen_loop_request. QEMU resets it after XEN_PARK_LIMIT */
     uint32_t mismatch;             /* nonzero: an audit has failed. It is stored here for later engines */
     struct xen_doorbell doorbells[XEN_DOORBELLS]; /* written only while the vCPUs are stopped; unused ones are empty */
+
+    /* Written by QEMU: a bit for each SCSI ID at which the guest is certain to flush the write cache itself. */
+    _Atomic uint16_t cached_disks;
 };
 
 static inline void xen_futex_wake(_Atomic uint32_t *word)

@@ -189,6 +189,16 @@ void xen_light_free(struct xen_light *l)
     free(l);
 }
 
+void xen_light_write_trailer(struct xen_light *l, uint8_t *trailer)
+{
+    uint16_t cached = l->page ? l->page->cached_disks : 0;
+    char text[XEN_TRAILER_SIZE + 1];
+
+    snprintf(text, sizeof text, "cached-disks=0x%04x", cached);
+    memcpy(trailer, text, XEN_TRAILER_SIZE);
+    l->stats->flushes_each_write = l->page && cached != XEN_ALL_DISKS;
+}
+
 /* ------------------------------------------------------------ the decision */
 
 /* The devices that guests commonly keep using, with their ports and interrupts on a PC. */

@@ -19,6 +19,7 @@ struct xen_light;
 
 #define XEN_RECENT_EPOCHS 128 /* for the advice in `status`: two minutes of an idle guest, and seconds of a busy one */
 #define XEN_DEVICE_NAME 32    /* bytes, with the terminator */
+#define XEN_TRAILER_SIZE 19   /* bytes of "cached-disks=0xffff" */
 
 /* A light epoch, or why an epoch is a full one. devices/light_epochs.py has the explanations. */
 enum xen_epoch_kind {
@@ -47,6 +48,7 @@ struct xen_light_stats {
     uint8_t recent[XEN_RECENT_EPOCHS]; /* the kinds of the last ones, by their number modulo the size */
     uint64_t audits, mismatches;       /* of this engine */
     bool ended;                        /* an audit has failed, possibly that of an earlier engine */
+    bool flushes_each_write;           /* the interposer does, as of the last checkpoint */
     char device[XEN_DEVICE_NAME];      /* the section that was last refused, or that has failed the audit */
     uint32_t access_kind;              /* of the last XEN_FULL_OTHER_ACCESS; enum xen_access_kind */
     uint64_t access_address;
@@ -67,6 +69,10 @@ bool xen_light_park(struct xen_light *light, bool responds);
 /* Return the length of the parked QEMU's state, and its address in *state. Call this after all else of the guest was
  * read. -EAGAIN: what was read may be inconsistent, so the checkpoint must be repeated as a full one. */
 int64_t xen_light_state(struct xen_light *light, const uint8_t **state);
+
+/* Write XEN_TRAILER_SIZE bytes that follow QEMU's state in a checkpoint, while QEMU is parked or stopped. They name the
+ * disks that have a write cache, which QEMU does not save. qemu-checkpointd reads them, and QEMU ignores them. */
+void xen_light_write_trailer(struct xen_light *light, uint8_t *trailer);
 
 /* End a light epoch. */
 void xen_light_unpark(struct xen_light *light);

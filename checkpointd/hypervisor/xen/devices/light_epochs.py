@@ -76,6 +76,12 @@ _CAUSES: Final = {
     ),
     lib.XEN_FULL_MEMORY_MAP: _Cause("memory-map", "its memory map keeps changing", "Stop resizing its memory."),
 }
+_NO_WRITE_CACHE: Final = Problem(
+    "no-write-cache",
+    "Each disk write of the guest waits for a flush of its volume, which is slow on storage with a volatile cache. The "
+    "guest has booted under checkpointd 0.3, was saved or migrated by xl, or has set the cache mode of a disk.",
+    "Reboot the guest to give it a write cache. See `checkpointd runbook no-write-cache`.",
+)
 # By enum xen_access_kind (csrc/interposer.h).
 _ACCESSES: Final = {0: "the I/O port {:#x}", 1: "the device memory at {:#x}", 2: "the device with IRQ {}"}
 
@@ -95,7 +101,7 @@ class LightEpochs:
             full={cause.name: counts[kind] for kind, cause in _CAUSES.items()},
             audits=self.stats.audits,
             mismatches=self.stats.mismatches,
-            advice=self._advice(),
+            advice=self._advice() or (_NO_WRITE_CACHE if self.stats.flushes_each_write else None),
         )
 
     def mismatch(self) -> Problem | None:
@@ -125,6 +131,8 @@ class LightEpochs:
         if 2 * causes.total() <= len(recent):
             return None
         ((cause, _),) = causes.most_common(1)
+        if cause is _CAUSES[lib.XEN_FULL_BUSY] and self.stats.flushes_each_write:
+            return _NO_WRITE_CACHE
         access = _ACCESSES.get(self.stats.access_kind, "an emulated device").format(self.stats.access_address)
         reason = cause.reason.format(device=self._device, access=access)
         message = f"Most checkpoints have to stop the guest's QEMU, which raises its latency, because {reason}."

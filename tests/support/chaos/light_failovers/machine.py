@@ -17,11 +17,12 @@ from string import Template
 from checkpointd.util.closing import Closing
 from checkpointd.util.syscalls import memfd_create
 from tests.support import ROOT
-from tests.support.fakes.library import XEN, compile_library
+from tests.support.fakes.library import compile_library
 from tests.support.harness.prerequisites import missing
 from tests.support.lab import emulator, ramdisk, requirements
 from tests.support.lab.paths import Place
 from tests.support.rigs import network
+from tests.support.rigs.virtio_qemu import INTERPOSER_SOURCES
 from tests.support.tour import debian
 
 HERE = Path(__file__).parent
@@ -91,7 +92,7 @@ class Machine(Closing):
         self._directory = directory
         self._image = debian.ensure(Place.open(), print)
         self._libraries = [
-            compile_library(directory / "light_failovers_interposer.so", [XEN / "interposer/interposer.c"]),
+            compile_library(directory / "light_failovers_interposer.so", INTERPOSER_SOURCES),
             compile_library(directory / "light_failovers_hypervisor.so", [HERE / "hypervisor.c"]),
         ]
         self._write_ramdisk()

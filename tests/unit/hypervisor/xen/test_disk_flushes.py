@@ -1,4 +1,4 @@
-"""A power failure loses no completed write of a virtio guest: the real QEMU, with a model of the storage.
+"""A power failure loses no write that a virtio guest may rely on: the real QEMU, with a model of the storage.
 
 No engine is attached, because this must also hold for an unprotected guest.
 """
@@ -16,7 +16,7 @@ from tests.support.fakes.dom0 import Dom0
 from tests.support.harness.processes import until
 from tests.support.rigs import device_model
 from tests.support.rigs.virtio_guest import BLOCK, CHECK_CONDITION, GOOD, SECTORS, VirtioGuest
-from tests.support.rigs.virtio_qemu import INTERPOSER, QemuBuild, VirtioQemu, planted_interposer
+from tests.support.rigs.virtio_qemu import FLUSH, INTERPOSER, QemuBuild, VirtioQemu, planted_interposer
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
 
@@ -27,28 +27,33 @@ THREADS = "-object", "main-loop,id=loop,thread-pool-min=16"
 
 
 class Disk:
-    """A guest's disk with a volatile cache. A flush makes stable what was written before it began."""
+    """A guest's disk, behind dom0's page cache, on a volume with a volatile cache. QEMU's file is the page cache. A
+    write-back or a flush covers what was written before it began.
+    """
 
     def __init__(self, guest: VirtioGuest) -> None:
         self.guest, self._qemu = guest, guest.qemu
         self._stable = OLD * self._qemu.disk.stat().st_size
+        self._volume = bytearray(self._stable)  # with its cache
         self._qemu.disk.write_bytes(self._stable)
-        self._flushing: bytes | None = None  # what the present flush covers
+        self._covered: bytes | None = None  # the page cache when the waiting call began
         self._writes: dict[int, tuple[int, bytes]] = {}  # the block and the data of each write in flight, by its slot
-        self.lost: list[int] = []  # the blocks of the writes that were completed before they were stable
-        self.failed: list[int] = []
-        self._qemu.shared.holds_flushes = True
+        self._completed: dict[int, bytes] = {}  # the data of each block
+        self._flushes: dict[int, dict[int, bytes]] = {}  # what the guest relies on after each flush, by its slot
+        self._has_cache = guest.has_write_cache()  # as the guest believes
+        self.lost: list[int] = []  # the blocks that a power failure could have lost although the guest relied on them
+        self.late: list[int] = []  # those whose writes were completed before they had left the page cache
+        self.failed: list[int | str] = []  # the block of each failed write, or "flush"
+        self._qemu.hold_storage()
 
-    def _execute(self, command: Callable[[], None]) -> None:
-        self._qemu.shared.holds_flushes = False
-        command()
-        self._qemu.shared.holds_flushes = True
+    def disable_write_cache(self, *, is_long: bool = False) -> None:
+        self._qemu.hold_storage(held=False)
+        self.guest.set_write_cache(enabled=False, is_long=is_long)
+        self._has_cache = False
+        self._qemu.hold_storage()
 
-    def enable_write_cache(self) -> None:
-        self._execute(self.guest.enable_write_cache)
-
-    def synchronize_cache(self) -> None:
-        self._execute(self.guest.synchronize_cache)
+    def flush(self) -> None:
+        self._flushes[self.guest.synchronize_cache()] = dict(self._completed)
 
     def write(self, block: int) -> None:
         data = bytes([block + 1]) * BLOCK
@@ -67,32 +72,47 @@ class Disk:
         """QEMU uses neither pwrite() nor pwritev() for WRITE SAME with zeros."""
         self._writes[self.guest.write_same(block, bytes(BLOCK // SECTORS))] = block, bytes(BLOCK)
 
+    def _rely_on(self, blocks: dict[int, bytes]) -> None:
+        lost = (block for block, data in blocks.items() if not self._stable.startswith(data, block * BLOCK))
+        self.lost += [block for block in lost if block not in self.lost]
+
     def _take_completed(self) -> None:
         while used := self.guest.requests.take():
-            block, data = self._writes.pop(used[0])
-            if (status := self.guest.status(used[0])) != GOOD:
+            slot = used[0]
+            block, data = self._writes.pop(slot, (None, b""))
+            flushed = self._flushes.pop(slot, {})
+            if (status := self.guest.status(slot)) != GOOD:
                 assert status == CHECK_CONDITION
-                self.failed.append(block)
-            elif self._stable[block * BLOCK : (block + 1) * BLOCK] != data:
-                self.lost.append(block)
+                self.failed.append("flush" if block is None else block)
+            elif block is None:
+                self._rely_on(flushed)
+            else:
+                self._completed[block] = data
+                self._rely_on({} if self._has_cache else {block: data})
+                if any(data) and not self._volume.startswith(data, block * BLOCK):  # zeros bypass the page cache
+                    self.late.append(block)
 
-    def begin_flush(self) -> bool:
-        """Wait until QEMU flushes, and return True, or until it has completed all writes."""
+    def begin_call(self) -> bool:
+        """Wait until QEMU writes back or flushes, and return True, or until it has completed all requests."""
 
         def has_ended() -> bool:
-            is_flushing = self._qemu.is_flushing
+            call = self._qemu.storage_call
             self._take_completed()
-            if is_flushing and self._flushing is None:
-                self._flushing = self._qemu.disk.read_bytes()
-            return is_flushing or not self._writes
+            if call and self._covered is None:
+                self._covered = self._qemu.disk.read_bytes()
+            return bool(call) or not (self._writes or self._flushes)
 
-        until(has_ended, "a flush, or the end of the writes")
-        return self._flushing is not None
+        until(has_ended, "a call of the storage, or the end of the requests")
+        return self._covered is not None
 
-    def end_flush(self, error: int = 0) -> None:
-        assert self._flushing is not None
-        self._stable, self._flushing = self._stable if error else self._flushing, None
-        self._qemu.end_flush(error)
+    def end_call(self, error: int = 0) -> None:
+        call, covered, self._covered = self._qemu.storage_call, self._covered, None
+        assert call
+        assert covered
+        if not error:
+            self._volume[call] = covered[call]
+            self._stable = covered if call is FLUSH else self._stable
+        self._qemu.end_storage_call(error)
 
     def wait_cached(self) -> None:
         """Wait until the writes in flight have reached the cache."""
@@ -104,8 +124,8 @@ class Disk:
         until(is_cached, "the writes")
 
     def finish(self) -> None:
-        while self.begin_flush():
-            self.end_flush()
+        while self.begin_call():
+            self.end_call()
 
 
 @pytest.fixture
@@ -135,15 +155,26 @@ def write_in_turn(disk: Disk, write: Callable[[Disk, int], None], blocks: range)
         disk.finish()
 
 
-def write_during_flushes(disk: Disk) -> None:
-    """Each flush covers only some of the writes in flight."""
+def write_during_calls(disk: Disk) -> None:
+    """Each call of the storage covers only some of the writes in flight."""
     disk.write(0)
     for first in (1, 4, 7):
-        disk.begin_flush()
+        disk.begin_call()
         for block in range(first, first + 3):
             disk.write(block)
         disk.wait_cached()
-        disk.end_flush()
+        disk.end_call()
+    disk.finish()
+
+
+def write_in_every_way(disk: Disk) -> None:
+    """The guest flushes between the kinds of write."""
+    write_during_calls(disk)
+    for number, write in enumerate((Disk.write, Disk.write_scattered, Disk.write_same, Disk.write_zeros)):
+        disk.flush()
+        disk.finish()
+        write_in_turn(disk, write, range(10 + 4 * number, 14 + 4 * number))
+    disk.flush()
     disk.finish()
 
 
@@ -152,56 +183,88 @@ def test_qemu_10_0_loses_the_first_write_after_a_flush_without_the_interposer(
 ) -> None:
     """The first write after QEMU's start is lost too. QEMU 7.2 loses none."""
     disk = start(None)
+    assert not disk.guest.has_write_cache()
     write_in_turn(disk, Disk.write, range(4))
-    disk.synchronize_cache()
+    disk.flush()
+    disk.finish()
     write_in_turn(disk, Disk.write, range(4, 8))
     assert disk.lost == ([0, 4] if disk.guest.qemu.release == (10, 0) else [])
 
 
-def test_write_cache_loses_each_write_without_the_interposer(start: Callable[[Path | None], Disk]) -> None:
-    disk = start(None)
-    disk.enable_write_cache()
-    write_in_turn(disk, Disk.write, range(3))
-    assert disk.lost == [0, 1, 2]
+def test_flushed_write_is_stable_and_only_the_guest_flushes(disk: Disk) -> None:
+    assert disk.guest.has_write_cache()
+    write_in_every_way(disk)
+    assert (disk.lost, disk.late, disk.failed, disk.guest.qemu.shared.flushes) == ([], [], [], 5)
 
 
-@pytest.mark.parametrize("has_write_cache", [False, True])
-def test_completed_write_is_stable(disk: Disk, *, has_write_cache: bool) -> None:
-    """With its write cache the guest must flush zeros itself. They do not pass through dom0's page cache."""
-    if has_write_cache:
-        disk.enable_write_cache()
-    write_during_flushes(disk)
-    kinds = Disk.write, Disk.write_scattered, Disk.write_same, *([] if has_write_cache else [Disk.write_zeros])
-    for number, write in enumerate(kinds):
-        write_in_turn(disk, write, range(10 + 4 * number, 14 + 4 * number))
-    assert (disk.lost, disk.failed) == ([], [])
-
-
-def test_planted_flush_that_counts_for_later_writes_is_caught(
-    start: Callable[[Path | None], Disk], tmp_path: Path
-) -> None:
-    flush = "file->error = fdatasync(fd) < 0 ? errno : 0;"
-    disk = start(planted_interposer(tmp_path, flush, f"{flush} file->flushed = UINT64_MAX;"))
-    disk.enable_write_cache()
-    disk.write(0)
-    disk.begin_flush()
+def test_flush_covers_the_writes_that_were_completed_during_an_earlier_one(disk: Disk) -> None:
+    write_in_turn(disk, Disk.write, range(1))
+    disk.flush()
+    assert disk.begin_call()
     disk.write(1)
     disk.wait_cached()
     disk.finish()
+    disk.flush()
+    disk.finish()
+    assert (disk.lost, disk.failed) == ([], [])
+
+
+@pytest.mark.parametrize("is_long", [False, True], ids=["mode-select-6", "mode-select-10"])
+def test_completed_write_is_stable_once_the_guest_has_disabled_the_cache(disk: Disk, *, is_long: bool) -> None:
+    disk.disable_write_cache(is_long=is_long)
+    write_in_every_way(disk)
+    assert (disk.lost, disk.late, disk.failed) == ([], [], [])
+
+
+def test_each_write_is_flushed_if_qemu_has_no_trace_event(start: Callable[[Path | None], Disk], tmp_path: Path) -> None:
+    disk = start(planted_interposer(tmp_path, '"scsi_req_parsed target', '"another_event target'))
+    disk.disable_write_cache()
+    write_in_every_way(disk)
+    assert (disk.lost, disk.late, disk.failed) == ([], [], [])
+
+
+def test_planted_write_back_that_does_not_wait_is_caught(start: Callable[[Path | None], Disk], tmp_path: Path) -> None:
+    disk = start(planted_interposer(tmp_path, " | SYNC_FILE_RANGE_WAIT_AFTER", ""))
+    write_in_turn(disk, Disk.write, range(2))
+    assert disk.late == [0, 1]
+
+
+def test_planted_flush_that_counts_for_later_ones_is_caught(
+    start: Callable[[Path | None], Disk], tmp_path: Path
+) -> None:
+    disk = start(planted_interposer(tmp_path, "file->flushed = file->requested;", "file->flushed = UINT64_MAX;"))
+    for block in range(2):
+        write_in_turn(disk, Disk.write, range(block, block + 1))
+        disk.flush()
+        disk.finish()
     assert disk.lost == [1]
 
 
 @pytest.mark.parametrize("has_write_cache", [False, True])
-def test_failed_flush_fails_its_write_and_all_later_ones(disk: Disk, *, has_write_cache: bool) -> None:
+def test_storage_error_fails_its_write_and_all_later_requests(disk: Disk, *, has_write_cache: bool) -> None:
     """Linux reports the error only once, and drops the pages. A later flush would succeed."""
-    if has_write_cache:
-        disk.enable_write_cache()
+    if not has_write_cache:
+        disk.disable_write_cache()
     disk.write(0)
-    assert disk.begin_flush()
-    disk.write(1)
-    disk.wait_cached()
-    disk.end_flush(errno.EIO)
+    assert disk.begin_call()
+    disk.end_call(errno.EIO)
     disk.finish()
-    write_in_turn(disk, Disk.write, range(2, 3))
-    assert (disk.lost, sorted(disk.failed)) == ([], [0, 1, 2])
+    write_in_turn(disk, Disk.write, range(1, 2))
+    disk.flush()
+    disk.finish()
+    assert (disk.lost, disk.failed) == ([], [0, 1, "flush"])
     assert disk.guest.qemu.runs
+
+
+def test_flush_fails_if_a_concurrent_write_back_receives_the_error(disk: Disk) -> None:
+    """That error may belong to a write that was completed before the flush."""
+    shared = disk.guest.qemu.shared
+    write_in_turn(disk, Disk.write, range(1))
+    disk.write(1)
+    assert disk.begin_call()
+    shared.holds_flushes = False
+    disk.flush()
+    until(lambda: shared.flushes, "the flush")
+    disk.end_call(errno.EIO)
+    disk.finish()
+    assert set(disk.failed) == {1, "flush"}

@@ -11,25 +11,22 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
-from pathlib import Path
-from unittest import mock
+from contextlib import closing
 
 import pytest
 
-from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.devices import virtio
 from checkpointd.hypervisor.xen.recovery import cleanup
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
-from tests.support.fakes.dom0 import RAM, Dom0
+from tests.support.fakes.dom0 import RAM
 from tests.support.harness.processes import becomes_true, until
 from tests.support.oracles.device_state import differing_sections, index_offset
 from tests.support.rigs import device_model
 from tests.support.rigs import virtio_engine as words
-from tests.support.rigs.virtio_engine import LIGHT, VirtioEngine, interposer_page
+from tests.support.rigs.virtio_engine import LIGHT, VirtioEngine, VirtioHost, interposer_page
 from tests.support.rigs.virtio_guest import (
     ACKNOWLEDGED,
     BLOCK,
@@ -43,15 +40,7 @@ from tests.support.rigs.virtio_guest import (
     SLOTS,
     VirtioGuest,
 )
-from tests.support.rigs.virtio_qemu import (
-    DISK_BYTES,
-    INTERPOSER,
-    PAGE,
-    QemuBuild,
-    Space,
-    VirtioQemu,
-    planted_interposer,
-)
+from tests.support.rigs.virtio_qemu import DISK_BYTES, PAGE, Space, VirtioQemu
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
 
@@ -69,47 +58,13 @@ HAS_NO_LIMIT = ".tv_sec = XEN_PARK_LIMIT", ".tv_sec = 3600"
 OTHER_VERSION = "memfd_create(XEN_INTERPOSER_NAME,", 'memfd_create(XEN_INTERPOSER_NAME "0",'
 
 
-class Host:
-    """Starts a guest and its engines, and closes them at the end of the test."""
-
-    def __init__(self, dom0: Dom0, build: QemuBuild, made: ExitStack, directories: Callable[[], Path]) -> None:
-        self.dom0, self._build, self._made, self._new_directory = dom0, build, made, directories
-
-    def start(
-        self, devices: Sequence[str] = (), interposer: Path | None = INTERPOSER, state: bytes = b""
-    ) -> VirtioGuest:
-        """Return a guest that has not booted, or that continues from `state`."""
-        directory, memory = self._new_directory(), self.dom0.lib.fake_frames()
-        qemu = VirtioQemu(self._build, directory, memory, interposer=interposer, devices=devices, state=state)
-        self._made.callback(qemu.close)
-        for module in (domains, xen):
-            self._made.enter_context(mock.patch.object(module, "EMULATORS", bytes(directory)))
-        return VirtioGuest(qemu, self.dom0.lib.fake_dirty)
-
-    def attach(self, guest: VirtioGuest) -> VirtioEngine:
-        engine = VirtioEngine(self.dom0, guest)
-        self._made.callback(engine.close)
-        self._made.callback(guest.qemu.cont)  # after a failure, the engine must not wait for a hung QEMU
-        return engine
-
-    def protect(self, devices: Sequence[str] = (), *, interposer: Path | None = INTERPOSER) -> VirtioEngine:
-        guest = self.start(devices, interposer=interposer)
-        guest.boot()
-        return self.attach(guest)
-
-    def protect_with(self, fault: tuple[str, str]) -> VirtioEngine:
-        return self.protect(interposer=planted_interposer(self._new_directory(), *fault))
+@pytest.fixture
+def host(virtio_host: VirtioHost) -> VirtioHost:
+    return virtio_host
 
 
 @pytest.fixture
-def host(dom0: Dom0, qemu_build: QemuBuild, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
-    with ExitStack() as made:
-        yield Host(dom0, qemu_build, made, lambda: tmp_path_factory.mktemp("q"))  # the path of a socket must be short
-    assert dom0.guest.mapped == 0, "a ring is still mapped"
-
-
-@pytest.fixture
-def engine(host: Host) -> Iterator[VirtioEngine]:
+def engine(host: VirtioHost) -> Iterator[VirtioEngine]:
     """The engine of a booted guest. No audit may fail."""
     engine = host.protect()
     yield engine
@@ -160,15 +115,15 @@ def resize(qemu: VirtioQemu) -> None:
 
 
 def hold_write(guest: VirtioGuest) -> None:
-    """Start a write that stays in flight until release_flush()."""
-    guest.qemu.shared.holds_flushes = True
+    """Start a write that stays in flight until release_write()."""
+    guest.qemu.hold_storage()
     guest.write(0, b"w" * BLOCK)
-    until(lambda: guest.qemu.is_flushing, "the flush")
+    until(lambda: guest.qemu.storage_call, "the write-back")
 
 
-def release_flush(qemu: VirtioQemu) -> None:
-    qemu.shared.holds_flushes = False
-    qemu.end_flush()
+def release_write(qemu: VirtioQemu) -> None:
+    qemu.hold_storage(held=False)
+    qemu.end_storage_call()
 
 
 def check_queues(guest: VirtioGuest) -> None:
@@ -294,17 +249,17 @@ def test_light_state_equals_the_next_full_state_except_for_clocks(engine: Virtio
 def test_light_epoch_waits_for_a_request_in_flight(engine: VirtioEngine) -> None:
     qemu, page = engine.qemu, interposer_page(engine.qemu)
 
-    def end_flush_when_asked_to_park() -> bool:
+    def end_write_when_asked_to_park() -> bool:
         """Return whether the engine has asked. A full epoch needs the flush too, so the wait is limited."""
         has_asked = becomes_true(lambda: page[words.REQUEST] != words.RUN, 0.1, (0.0002, 0.0002))
-        release_flush(qemu)
+        release_write(qemu)
         return has_asked
 
     def attempt() -> str:
         engine.settle()
         hold_write(engine.guest)
         with ThreadPoolExecutor(1) as storage:
-            has_asked = storage.submit(end_flush_when_asked_to_park)
+            has_asked = storage.submit(end_write_when_asked_to_park)
             kind = engine.checkpoint()
         return kind if has_asked.result() else "busy"
 
@@ -323,15 +278,47 @@ def test_receive_queue_without_enough_buffers_allows_light_epochs(engine: Virtio
     check_failover(engine)
 
 
-def test_promoted_guest_gets_light_epochs_while_its_qemu_announces_it(host: Host) -> None:
+def test_epochs_of_a_writing_guest_are_light_however_slow_a_flush_is(engine: VirtioEngine) -> None:
+    engine.settle()
+    flushes = []
+
+    def write() -> None:
+        before = engine.qemu.shared.flushes
+        engine.guest.write(0, b"w" * BLOCK)
+        engine.guest.requests.drain()
+        flushes.append(engine.qemu.shared.flushes - before)
+        engine.guest.write(1, b"w" * BLOCK)  # it is in flight when the epoch begins
+
+    for _ in range(SLOTS):
+        engine.expect(LIGHT, write)
+    assert not any(flushes)
+
+
+def test_light_epoch_has_the_interrupt_of_each_completed_write(engine: VirtioEngine) -> None:
+    """With `ioeventfd=on`, about one in ten would lack it, and the audit would not notice."""
+    guest, counts = engine.guest, []
+
+    def count() -> None:
+        counts.append(guest.qemu.interrupts[guest.requests.vector])
+
+    def attempt() -> str:
+        guest.requests.drain()
+        engine.settle()
+        count()
+        guest.write(0, b"w" * BLOCK)
+        return engine.checkpoint(count)
+
+    for _ in range(100):
+        engine.repeat_until(LIGHT, attempt)
+        assert counts[-1] > counts[-2]
+
+
+def test_promoted_guest_gets_light_epochs_while_its_qemu_announces_it(host: VirtioHost) -> None:
     """A QEMU that has loaded a state sets the NIC's announce bit five times within a second, without an access."""
     engine = host.protect()
     engine.settle()
     light_epochs_under_load(engine, Load(engine.guest), 3)
-    engine.close()
-    engine.qemu.kill()
-    engine.qemu.memory[:] = engine.memory
-    promoted = host.attach(host.start(state=engine.state))
+    promoted = host.take_over(engine)
     for _ in range(5):
         promoted.guest.control_nic(b"\3\0")  # VIRTIO_NET_CTRL_ANNOUNCE_ACK
         promoted.settle()
@@ -351,7 +338,7 @@ def test_promoted_guest_gets_light_epochs_while_its_qemu_announces_it(host: Host
     ],
     ids=["VGA", "Cirrus", "CD drive", "NIC without a driver"],
 )
-def test_idle_device_allows_light_epochs(host: Host, devices: tuple[str, ...]) -> None:
+def test_idle_device_allows_light_epochs(host: VirtioHost, devices: tuple[str, ...]) -> None:
     engine = host.protect(devices)
     engine.settle()
     light_epochs_under_load(engine, Load(engine.guest), 3)
@@ -402,7 +389,7 @@ def check_access(engine: VirtioEngine, name: str) -> None:
     engine.repeat_until(cause, attempt)
 
 
-def test_each_access_causes_a_full_epoch(host: Host) -> None:
+def test_each_access_causes_a_full_epoch(host: VirtioHost) -> None:
     engine = host.protect(CD_DRIVE)
     for name in ACCESSES:
         check_access(engine, name)
@@ -470,7 +457,7 @@ def test_slow_write_causes_a_full_epoch_that_waits_for_it(engine: VirtioEngine) 
         engine.settle()
         light = engine.status.light
         hold_write(engine.guest)
-        kind = finish_pending(engine, lambda: release_flush(engine.qemu))
+        kind = finish_pending(engine, lambda: release_write(engine.qemu))
         assert engine.status.light == light
         return kind
 
@@ -524,14 +511,14 @@ def test_unready_driver_causes_full_epochs_and_is_named(engine: VirtioEngine) ->
     ],
     ids=["USB 1", "USB 3", "emulated NIC", "multiqueue"],
 )
-def test_unknown_device_causes_full_epochs_and_is_named(host: Host, devices: tuple[str, ...], name: str) -> None:
+def test_unknown_device_causes_full_epochs_and_is_named(host: VirtioHost, devices: tuple[str, ...], name: str) -> None:
     engine = host.protect(devices)
     kinds = [engine.checkpoint() for _ in range(xen.lib.XEN_RECENT_EPOCHS // 2 + 2)]
     assert set(kinds[1:]) == {"unknown-device"}
     assert f"its device `{name}`" in str(engine.status.advice)
 
 
-def test_packed_ring_causes_full_epochs(host: Host) -> None:
+def test_packed_ring_causes_full_epochs(host: VirtioHost) -> None:
     guest = host.start(("-global", "virtio-scsi-device.packed=on"))
     guest.start_controller(SCSI_FEATURES | PACKED)
     engine = host.attach(guest)
@@ -596,7 +583,7 @@ def test_pause_beyond_the_limit_is_repeated_as_a_full_epoch_with_all_that_qemu_h
     engine.settle()
 
 
-def test_cleanup_after_a_dead_engine_unparks_qemu(host: Host, ops: XenDomainOps) -> None:
+def test_cleanup_after_a_dead_engine_unparks_qemu(host: VirtioHost, ops: XenDomainOps) -> None:
     """The planted interposer never continues by itself."""
     engine = host.protect_with(HAS_NO_LIMIT)
     page, table = interposer_page(engine.qemu), engine.attached.table
@@ -616,7 +603,7 @@ def test_cleanup_after_a_dead_engine_unparks_qemu(host: Host, ops: XenDomainOps)
 
 
 @pytest.mark.parametrize("fault", [None, OTHER_VERSION], ids=["none", "another version"])
-def test_qemu_without_this_interposer_gets_full_epochs(host: Host, fault: tuple[str, str] | None) -> None:
+def test_qemu_without_this_interposer_gets_full_epochs(host: VirtioHost, fault: tuple[str, str] | None) -> None:
     engine = host.protect_with(fault) if fault else host.protect(interposer=None)
     load = Load(engine.guest)
     for _ in range(3):
@@ -625,7 +612,7 @@ def test_qemu_without_this_interposer_gets_full_epochs(host: Host, fault: tuple[
     check_failover(engine)
 
 
-def test_hostile_page_neither_stalls_nor_crashes_the_engine(host: Host) -> None:
+def test_hostile_page_neither_stalls_nor_crashes_the_engine(host: VirtioHost) -> None:
     engine = host.protect()
     page, numbers = interposer_page(engine.qemu), random.Random(1)
     engine.settle()
@@ -658,7 +645,7 @@ def test_full_epoch_audits_the_prediction_every_ten_seconds(engine: VirtioEngine
 
 
 def test_failed_audit_corrects_the_replica_warns_and_ends_light_epochs_for_each_engine(
-    host: Host, caplog: pytest.LogCaptureFixture
+    host: VirtioHost, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = host.protect_with(MISSES_CONFIG_ACCESSES)
     guest, lines = engine.guest, itertools.cycle(range(1, 16))
@@ -695,20 +682,20 @@ def test_failed_audit_corrects_the_replica_warns_and_ends_light_epochs_for_each_
 # -------------------------------------------------------------------- planted faults
 
 
-def test_planted_interposer_that_misses_a_request_is_caught(host: Host) -> None:
+def test_planted_interposer_that_misses_a_request_is_caught(host: VirtioHost) -> None:
     engine = host.protect_with(MISSES_CONFIG_ACCESSES)
     with pytest.raises(AssertionError, match=r"the access was missed|the epoch was mismatch"):
         check_access(engine, "PCI configuration")
 
 
-def test_planted_interposer_that_misses_an_interrupt_is_caught(host: Host) -> None:
+def test_planted_interposer_that_misses_an_interrupt_is_caught(host: VirtioHost) -> None:
     """The audit omits the serial port."""
     engine = host.protect_with(MISSES_IRQS)
     with pytest.raises(AssertionError, match="the access was missed"):
         check_serial_input(engine)
 
 
-def test_planted_interposer_that_does_not_park_is_caught_by_the_engine(host: Host) -> None:
+def test_planted_interposer_that_does_not_park_is_caught_by_the_engine(host: VirtioHost) -> None:
     engine = host.protect_with(DOES_NOT_PARK)
     engine.settle()
     rings = 2 * len(engine.guest.queues)
@@ -734,7 +721,7 @@ def test_planted_wrong_index_is_caught_by_a_failover(engine: VirtioEngine, queue
         check_failover(engine)
 
 
-def test_planted_wrong_index_is_caught_by_the_audit(host: Host) -> None:
+def test_planted_wrong_index_is_caught_by_the_audit(host: VirtioHost) -> None:
     engine = host.protect()
     rx = engine.guest.rx
 

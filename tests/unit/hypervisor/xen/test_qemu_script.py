@@ -32,7 +32,7 @@ def volume(path: Path) -> Path:
     return path
 
 
-def test_disks_become_uncached_virtio_disks_and_a_cdrom_stays(tmp_path: Path) -> None:
+def test_disks_become_virtio_disks_and_a_cdrom_stays(tmp_path: Path) -> None:
     first, second, last = (volume(tmp_path / name) for name in ("first", "with * and space", "last"))
     result = run(
         *MACHINE,
@@ -45,12 +45,12 @@ def test_disks_become_uncached_virtio_disks_and_a_cdrom_stays(tmp_path: Path) ->
         monitor="info block\ninfo qtree",
     )
     assert result.returncode == 0, result.stderr
-    drives = re.findall(r"(?m)^(\S+) \(#block\d+\): (.*) \(raw.*\n.*\n +Cache mode: +writethrough$", result.stdout)
+    drives = re.findall(r"(?m)^(\S+) \(#block\d+\): (.*) \(raw.*\n.*\n +Cache mode: +write\w+$", result.stdout)
     assert dict(drives) == {"disk0": str(first), "disk1": str(second), "scsi0-hd15": str(last)}
     assert sorted(re.findall(r"scsi-id = (\d+)", result.stdout)) == ["0", "1", "15"]
     legacy = re.findall(r"(?s)dev: virtio-(\w+)-pci.*?disable-modern = (\w+)", result.stdout)
     assert dict(legacy) == {"scsi": "false", "net": "true"}
-    assert "ioeventfd = true" not in result.stdout
+    assert "ioeventfd = true" not in result.stdout  # a light epoch could lose an interrupt
     assert re.findall(r"dev: (ide-\w+)", result.stdout) == ["ide-cd"]
 
 

@@ -1,37 +1,29 @@
 /*
  * The interposer: a library that deploy/xen/qemu-checkpointd preloads into QEMU (docs/design/light-epochs.md).
  *
- * It parks QEMU's main loop on the engine's request, counts the guest's accesses to its devices, and makes each disk
- * write durable. It wraps only functions of libc and of Xen's stable libraries, because QEMU exports none.
+ * This file parks QEMU's main loop on the engine's request, and counts the guest's accesses to its devices. The library
+ * wraps only functions of libc and of Xen's stable libraries, because QEMU exports none.
  *
  * It fails safe. If QEMU does not sleep in ppoll(), it is never parked. If its I/O requests are not recognized, each
  * counts as an access. In both cases the engine takes full epochs.
  */
 #include "strict.h"
-#include "interposer.h"
+#include "wrappers.h"
 
-#include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
-#include <pthread.h>
 #include <stdbool.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
-#include <sys/uio.h>
 #include <sys/un.h>
 
-/* Declare `real`, the function that the wrapper `name` hides. */
-#define REAL(name) \
-    static __typeof__(name) *_Atomic real; \
-    if (!real) \
-        real = dlsym(RTLD_NEXT, #name)
-
-static struct xen_interposer_page unshared, *page = &unshared;
+static struct xen_interposer_page unshared;
+struct xen_interposer_page *page = &unshared;
 static _Thread_local bool is_main_thread;
 
-__attribute__((constructor)) static void create_page(void)
+__attribute__((constructor(BEFORE_OTHER_CONSTRUCTORS))) static void create_page(void)
 {
     int fd = memfd_create(XEN_INTERPOSER_NAME, MFD_CLOEXEC | MFD_ALLOW_SEALING);
     void *shared = MAP_FAILED;
@@ -231,79 +223,4 @@ int ppoll(struct pollfd *fds, nfds_t count, const struct timespec *timeout, cons
     }
     errno = error;
     return rc;
-}
-
-/* ------------------------------------------------------------ disk writes */
-
-/*
- * A write is flushed before QEMU completes it, for two reasons:
- *  - The guest's disks report that they have no write cache. But QEMU 10.0 omits the flush of some writes, because
- *    raw_co_prw() calls bdrv_co_flush() before the write is counted in write_gen.
- *  - A completed write must be in its epoch, so it must have left dom0's page cache. A light epoch flushes nothing, and
- *    the guest can enable the write cache.
- */
-
-#define MAX_FILES 1024 /* descriptors; QEMU opens its disks at its start, with numbers below 100 */
-
-/* Linux reports a failed writeback to only one flush. So, as in QEMU, the flushes of a file are serialized, and all
- * fail after the first error. Concurrent writes share a flush. */
-static struct file {
-    _Atomic uint64_t written; /* the number of writes */
-    pthread_mutex_t lock;     /* for the following members; zero is glibc's initial value */
-    uint64_t flushed;         /* how many of those writes a flush has covered */
-    int error;
-} files[MAX_FILES];
-
-/* Returns 0, or an errno. */
-static int flush(int fd)
-{
-    struct file *file;
-    uint64_t number;
-    int error;
-
-    if (fd >= MAX_FILES)
-        return fdatasync(fd) < 0 ? errno : 0;
-    file = &files[fd];
-    number = ++file->written;
-    pthread_mutex_lock(&file->lock);
-    if (!file->error && file->flushed < number) {
-        file->flushed = file->written;
-        file->error = fdatasync(fd) < 0 ? errno : 0;
-    }
-    error = file->error;
-    pthread_mutex_unlock(&file->lock);
-    return error;
-}
-
-/* Return the result of a write to `fd`, once it is durable. */
-static ssize_t flushed(int fd, ssize_t written)
-{
-    int error = written > 0 ? flush(fd) : 0;
-
-    if (!error)
-        return written;
-    errno = error;
-    return -1;
-}
-
-ssize_t pwrite64(int fd, const void *data, size_t size, off64_t offset)
-{
-    REAL(pwrite64);
-
-    return flushed(fd, real(fd, data, size, offset));
-}
-
-ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t offset)
-{
-    REAL(pwritev64);
-
-    return flushed(fd, real(fd, parts, count, offset));
-}
-
-/* No release up to 10.0 calls this, but raw_co_prw() announces it. */
-ssize_t pwritev64v2(int fd, const struct iovec *parts, int count, off64_t offset, int flags)
-{
-    REAL(pwritev64v2);
-
-    return flushed(fd, real(fd, parts, count, offset, flags));
 }
