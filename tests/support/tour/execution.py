@@ -43,7 +43,7 @@ def execute(step: Step, place: Place, build: Build, logs: Path, *, keep: bool) -
     snapshots, start = Snapshots(place, build), step.after.name if step.after else None
     with ExitStack() as stack:
         with place.locked(f"snapshot-{start}-{build.cpus}"):
-            if start and snapshots.facts(start).package != str(build.package):
+            if start and (facts := snapshots.facts(start)).packages and facts.package != str(build.package):
                 with restored(place, build, start, logs) as site:
                     _update(site)
                     snapshots.save(start, site)

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support import release
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, Place, digest
 from tests.support.lab.requirements import run
@@ -24,11 +25,25 @@ def ensure(place: Place, log: Callable[[str], None]) -> Path:
     with place.locked("package"):
         if not (path / FILE).exists():
             log("building the package")
-            built = ROOT / run(ROOT / "deploy/package").split()[-1]
-            path.mkdir(parents=True, exist_ok=True)
-            run("dpkg-deb", "--extract", built, path / "root")
-            shutil.move(built, path / FILE)
+            _build(ROOT, path)
     return path
+
+
+def ensure_released(place: Place) -> Path:
+    """Like ensure(), for the previous release."""
+    path = place.path / "packages" / release.COMMIT
+    with place.locked("package"), tempfile.TemporaryDirectory() as tree:
+        if not (path / FILE).exists():
+            release.extract(Path(tree))
+            _build(Path(tree), path, "DEBFULLNAME=The lab", "DEBEMAIL=lab@example.org")
+    return path
+
+
+def _build(tree: Path, path: Path, *environment: str) -> None:
+    built = tree / run("env", *environment, tree / "deploy/package").split()[-1]
+    path.mkdir(parents=True, exist_ok=True)
+    run("dpkg-deb", "--extract", built, path / "root")
+    shutil.move(built, path / FILE)
 
 
 def commit() -> str:

@@ -98,7 +98,7 @@ class Host(Closing):
 
     def __init__(self, machine: Machine, build: Build, logs: Path) -> None:
         self.machine, self.name, self.address = machine, machine.name, machine.address
-        self.package: Path | None = None  # the installed build
+        self.package: Path | None = None  # the installed build of this checkout, which is kept up to date
         self.journal = logs / f"{self.name}-journal.log"
         self.journal.touch()
         self._build = build

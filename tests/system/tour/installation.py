@@ -6,6 +6,8 @@ gamma. All daemons have their default options and timeouts.
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from tests.support.lab.guests import MAC
 from tests.support.lab.paths import HOSTS, LINK_NET, SECOND_LINK_NET, TOOLS
 from tests.support.tour import debian, package
@@ -40,10 +42,19 @@ def boot_new_host(site: Site, host: Host) -> None:
     host.machine.put("/usr/local/sbin", *TOOLS.iterdir())
 
 
-def install_package(site: Site, host: Host) -> None:
-    host.machine.put("/root", site.build.package / package.FILE)
+def apt_install(host: Host, build: Path) -> None:
+    host.machine.put("/root", build / package.FILE)
     host.run(f"apt install -y ./{package.FILE}; sync")
+
+
+def install_package(site: Site, host: Host) -> None:
+    apt_install(host, site.build.package)
     host.package = site.build.package
+
+
+def boot_first_hosts(site: Site) -> None:
+    site.a.machine.create_disk("storage", site.build.guest / "storage.img")
+    in_parallel(lambda host: boot_new_host(site, host), site.a, site.b)
 
 
 def write_configuration(site: Site, config: str) -> None:
@@ -59,8 +70,7 @@ def join(host: Host, bundle: str, options: str = "") -> None:
 @step(after=None)
 def install(site: Site) -> None:
     """The Debian package installs on two new hosts."""
-    site.a.machine.create_disk("storage", site.build.guest / "storage.img")
-    in_parallel(lambda host: boot_new_host(site, host), site.a, site.b)
+    boot_first_hosts(site)
     in_parallel(lambda host: install_package(site, host), site.a, site.b)
 
 

@@ -100,6 +100,14 @@ def prepare(site: Site) -> None:
     site.a.run(commands, "The guest is prepared")
 
 
+def create_again(site: Site, config: str) -> None:
+    """Shut down the unprotected guest on host a, and start it with another configuration."""
+    site.a.run("xl shutdown -w web; while xl domid web; do sleep 0.5; done")  # its destruction follows
+    site.a.write(FILE, config)
+    site.a.run(f"xl create {FILE}")
+    site.served_by(site.a, booted=True)
+
+
 @step(after=protect)
 def virtio_prepare(site: Site) -> None:
     """The guide's script, run as printed, installs GRUB and the drivers in the protected guest."""
@@ -249,10 +257,7 @@ def undo_conversion(site: Site) -> None:
 def unprotected_convert(site: Site) -> None:
     """The guest is converted before it is protected, and starts its second vCPU."""
     prepare(site)
-    site.a.run("xl shutdown -w web; while xl domid web; do sleep 0.5; done")  # its destruction follows
-    site.a.write(FILE, VIRTIO)
-    site.a.run(f"xl create {FILE}")
-    site.served_by(site.a, booted=True)
+    create_again(site, VIRTIO)
     start_second_vcpu(site)
 
 
