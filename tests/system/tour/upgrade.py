@@ -1,11 +1,12 @@
-"""The steps for a site that runs the previous release: docs/reference/compatibility.md."""
+"""The steps for a site that runs the previous release: docs/guide/cluster.md#upgrade-checkpointd."""
 
 from __future__ import annotations
 
 from tests.support.tour import package
 from tests.support.tour.plan import step
-from tests.support.tour.site import Site, in_parallel
+from tests.support.tour.site import Host, Site, in_parallel, until
 from tests.system.tour import installation, virtio
+from tests.system.tour.procedures import fail_over
 
 
 @step(after=None)
@@ -29,3 +30,43 @@ def released_protect(site: Site) -> None:
     """The hosts form a cluster, and protect the virtio guest."""
     installation.cluster.body(site)
     site.a.checkpointd("protect web", "web is protected by b")
+
+
+def upgrade_host(site: Site, host: Host) -> None:
+    host.checkpointd(f"drain {host.name}")
+    host.run("systemctl stop checkpointd checkpointd-secondary")
+    installation.install_package(site, host)
+    host.run("systemctl --no-block reboot")
+    until(lambda: not host.is_on, "the shutdown")  # QEMU exits at a reboot
+    host.power_on()
+    host.checkpointd(f"undrain {host.name}")
+
+
+@step(after=released_protect)
+def upgrade(site: Site) -> None:
+    """Both hosts are upgraded in turn. The guest keeps its connection, its VLAN and its cache mode."""
+    site.guest(virtio.add_vlan("enX0", 2))
+    upgrade_host(site, site.b)
+    site.protected_on(site.a)
+    upgrade_host(site, site.a)
+    site.protected_on(site.b)
+    virtio.check_devices(site, site.b, "write through")
+
+
+@step(after=upgrade)
+def upgrade_failover(site: Site) -> None:
+    """`status` asks for the reboot of that guest. It keeps its devices in a failover."""
+    virtio.check_light_epochs(site, site.b)
+    site.b.checkpointd("status", r"Reboot\s+the\s+guest")
+    fail_over(site, site.b, site.a)
+    virtio.check_devices(site, site.a, "write through")
+
+
+@step(after=upgrade)
+def upgrade_reboot(site: Site) -> None:
+    """The guest's reboot gives it a write cache, with the same configuration."""
+    site.guest("systemctl --no-block reboot")
+    site.protected_on(site.b, booted=True)
+    site.guest(virtio.add_vlan("enX0", 2))
+    virtio.check_devices(site, site.b, "write back")
+    assert "no-write-cache" not in site.b.checkpointd("status")
