@@ -18,11 +18,12 @@ from pathlib import Path
 from tests.support.docs.examples import code_block
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.requirements import compile_static
+from tests.support.tour.debian import PARTITION
 from tests.support.tour.plan import step
 from tests.support.tour.site import LIMIT, Host, Site, in_parallel, until
 from tests.support.tour.transfer import Transfer
 from tests.system.tour import procedures
-from tests.system.tour.installation import FILE, PVH, cluster
+from tests.system.tour.installation import FILE, PVH, VOLUME, cluster
 from tests.system.tour.procedures import fail_over, reconfigure
 from tests.system.tour.pvh import protect
 
@@ -195,8 +196,8 @@ def attached_while_paused(site: Site) -> None:
         protection.result()
     site.protected_on(site.a, booted=True)
     fail_over(site, site.a, site.b)
-    site.b.checkpointd("unprotect web --force")
-    shut_down(site.b)
+    site.b.checkpointd("stop web")
+    site.b.run(f"dumpe2fs -h '{VOLUME}?offset={PARTITION}' 2>/dev/null | grep features:", r"\A(?!.*needs_recovery)")
     site.owner = None
 
 
