@@ -578,6 +578,8 @@ class GuestDisks:
                 self._large_resync |= self._regions.missing_bytes > self._area
                 self._admit_writes(store, frames, final=final, no_replica=no_replica)
         except TooLargeError:
+            if store.error:  # verify() is invalidating the volumes on another thread, so no space would help
+                raise DiskFailedError(str(store.error)) from None
             if not no_replica:
                 raise
             self._write_resync(store, frames, final=final, copying=copying)

@@ -142,7 +142,7 @@ class DiskStore:
         # Set if the volumes do not belong to the journal. Nothing is written to them or to the journal until
         # begin_resync() clears this, because the right volumes may come back.
         self.mismatch: Problem | None = None
-        self._error: DiskError | None = None  # why nothing is written to the volumes until they are opened again
+        self.error: DiskError | None = None  # why nothing is written to the volumes until they are opened again
         self.name = self._journal.name  # random; identifies this journal
         superblock = self._journal.superblock or Superblock(0, DiskState.UNKNOWN, NO_EPOCH, self.sizes, self.name)
         if superblock.disks.keys() == volumes.keys():
@@ -521,7 +521,7 @@ class DiskStore:
         and returns any problem that it finds. `depth` samples are read at a time. Raises DiskFailedError.
         """
         with self._files:
-            if self._closed or self._error:
+            if self._closed or self.error:
                 return None if self._closed else self.mismatch
             problem = inspect() or check_sizes(self.sizes, self._volumes.files)
             if not problem and self.state is DiskState.CONSISTENT and not self._is_applying:
@@ -538,7 +538,7 @@ class DiskStore:
             self._invalidate(reason)
 
     def _invalidate(self, reason: Problem) -> None:
-        self.mismatch, self._error, self._resync = reason, DiskError(str(reason)), None
+        self.mismatch, self.error, self._resync = reason, DiskError(str(reason)), None
         self._write_superblock(DiskState.UNKNOWN, self.synced)
 
     # ------------------------------------------------------------ resync
@@ -568,8 +568,8 @@ class DiskStore:
         if self.state is DiskState.CONSISTENT:
             self.sync(final=True)
         with self._files:
-            if self._error:
-                raise self._error
+            if self.error:
+                raise self.error
             if self.state is DiskState.CONSISTENT:
                 self._create_resync(UndoState.ACTIVE)
             elif self.state is not DiskState.INCONSISTENT:
@@ -645,7 +645,7 @@ class DiskStore:
             yield self._resync
         except BaseException:
             self.state = DiskState.UNKNOWN
-            self._error = DiskFailedError(
+            self.error = DiskFailedError(
                 "Part of the resync could not be written to the secondary's volumes. See its log for the I/O error, "
                 "and `checkpointd runbook disk-write-failed`."
             )

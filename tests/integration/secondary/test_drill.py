@@ -105,12 +105,13 @@ def test_one_changed_bit_fails_the_drill_and_the_replica_is_replaced(site: Site)
     assert "has passed" in site.run()
 
 
-def test_damaged_volume_fails_the_drill(site: Site) -> None:
+@pytest.mark.parametrize("probe_status", [0, None], ids=["probe-exits", "periodic-check-is-first"])
+def test_damaged_volume_fails_the_drill(site: Site, probe_status: int | None) -> None:
     site.probing()
     site.secondary.driver(site.guest).worker.disks.sync()
     with site.secondary.volume(site.guest).open("r+b") as volume:
         volume.write(b"x" * (1 << 20))
-    assert "has failed. The replica is damaged" in site.result(0)
+    assert "has failed. The replica is damaged" in site.result(probe_status)
 
 
 def test_copy_that_crashes_fails_the_drill_despite_its_probe(site: Site) -> None:

@@ -25,6 +25,7 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
@@ -179,6 +180,19 @@ def test_resync_larger_than_journal_requires_invalidated_replica(host: Host) -> 
     assert host.disks.synced is not None, "the volumes stay consistent"
     host.disks.admit(2, [rest], resync=IN_SYNC, final=True, no_replica=True)
     assert (host.disks.synced_epoch, host.xvda()) == (2, b"x" * 512)
+
+
+@pytest.mark.parametrize("no_replica", [False, True])
+@pytest.mark.parametrize("writes", [[], [written(0, 0, b"x" * 512)]])
+def test_part_that_arrives_while_the_volumes_are_invalidated_reports_that_damage(
+    host: Host, writes: list[bytes], no_replica: bool
+) -> None:
+    """verify() sets `volume_problem` only after the store has written its superblock."""
+    host.full_sync()
+    assert host.disks.store is not None
+    host.disks.store.invalidate(Problem("volume-modified", "xvda was modified."))
+    with pytest.raises(DiskError, match="xvda was modified"):
+        host.disks.admit(2, writes, final=True, no_replica=no_replica)
 
 
 def test_admit_full_budget_succeeds_after_sync(host: Host) -> None:
