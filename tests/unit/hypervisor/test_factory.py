@@ -14,7 +14,6 @@ from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.util.errors import HypervisorError
 
-# The factory loads these by name, so this is where mypy compares them with the protocol.
 BACKENDS: dict[str, Backend] = {"xen": xen, "embedded": embedded}
 
 

@@ -15,8 +15,6 @@ from checkpointd.cli import main
 from checkpointd.daemon import runbook
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
-from checkpointd.util import codec
-from checkpointd.util.problem import Problem
 from checkpointd.util.problem_codes import CODES_BY_SECTION
 from deploy.runbook_html import anchor, page
 from tests.support import ROOT
@@ -77,11 +75,6 @@ def test_every_stable_code_exists() -> None:
 
 def test_every_symptom_exists() -> None:
     assert covered() - {*STATES, *ALERTS, *CODES, *map(str, main.exit_codes())} == set()
-
-
-def test_unlisted_code_fails_the_type_check_and_is_accepted_from_a_peer() -> None:
-    problem = Problem("of-a-later-release", "Text.")  # type: ignore[arg-type] # mypy also reports an unused ignore
-    assert codec.loads(Problem, codec.dumps(problem)) == problem
 
 
 def test_every_runbook_reference_in_messages_finds_section() -> None:
