@@ -201,5 +201,4 @@ def sections() -> dict[str, str]:
 
 def record(kind: str, name: str, run: report.Run) -> None:
     """Replace the latest run of a campaign or a test, and update the report."""
-    report.store(kind, name, run)
-    report.write_sections(report.EVIDENCE, sections())
+    report.record(kind, name, run, report.EVIDENCE, sections)

@@ -6,7 +6,7 @@ import fcntl
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -34,17 +34,21 @@ def runs(kind: str) -> dict[str, Run]:
     return {key.partition("/")[2]: run for key, run in _load().items() if key.startswith(f"{kind}/")}
 
 
-def store(kind: str, name: str, run: Run) -> None:
-    """Replace a run. Each has one line of the file, so that the results of two branches merge."""
+def record(kind: str, name: str, run: Run, report: str, contents: Callable[[], Mapping[str, str]]) -> None:
+    """Replace a run, and then the sections of `report` that `contents` returns. No other writer intervenes.
+
+    Each run has one line of the file, so that the results of two branches merge.
+    """
     with _locked():
         lines = (f"{json.dumps(key)}: {json.dumps(each)}" for key, each in (_load() | {f"{kind}/{name}": run}).items())
         (DIRECTORY / "runs.json").write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
+        _write(report, contents())
 
 
 def record_benchmark(name: str, text: str, command: str, commit: str) -> None:
     """Replace a table of the performance report with `text`, and store its origin."""
-    store(PERFORMANCE, name, {**origin(commit), "command": command})
-    write_sections(PERFORMANCE, {name: text, INDEX: benchmark_index()})
+    run = {**origin(commit), "command": command}
+    record(PERFORMANCE, name, run, PERFORMANCE, lambda: {name: text, INDEX: benchmark_index()})
 
 
 def benchmark_index() -> str:
@@ -84,7 +88,7 @@ def with_sections(report: str, contents: Mapping[str, str]) -> str:
 def write_sections(report: str, contents: Mapping[str, str]) -> None:
     """Replace the contents of the named sections."""
     with _locked():
-        _path(report).write_text(with_sections(report, contents), encoding="utf-8")
+        _write(report, contents)
 
 
 @contextmanager
@@ -108,3 +112,7 @@ def _path(report: str) -> Path:
 
 def _read(report: str) -> str:
     return _path(report).read_text(encoding="utf-8")
+
+
+def _write(report: str, contents: Mapping[str, str]) -> None:
+    _path(report).write_text(with_sections(report, contents), encoding="utf-8")

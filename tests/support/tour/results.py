@@ -83,10 +83,8 @@ def group_table(results: Mapping[str, Result], steps: Sequence[Step], cpus: int)
         if cpus == 1:
             claim, arguments = own[0].group_claim, group
         else:
-            claim, arguments = (
-                " ".join(each.claim for each in own),
-                f"--cpus {cpus} {' '.join(each.name for each in own)}",
-            )
+            claim = " ".join(each.claim for each in own)
+            arguments = f"--cpus {cpus} {' '.join(each.name for each in own)}"
         rows.append((f"`{group}`", claim, len(own), _outcome(results, own), f"`deploy/lab tour {arguments}`"))
     return table(("group", "what it verifies", "steps", "result", "command"), rows)
 
