@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -66,7 +67,9 @@ CACHED, UNCACHED = (True, False, None), (False, True, "no-write-cache")
 
 
 @pytest.mark.parametrize("checkpoint", [VirtioEngine.settle, VirtioEngine.audit], ids=["light", "full"])
-def test_vlan_and_write_cache_survive_failovers(virtio_host: VirtioHost, checkpoint) -> None:
+def test_vlan_and_write_cache_survive_failovers(
+    virtio_host: VirtioHost, checkpoint: Callable[[VirtioEngine], None]
+) -> None:
     engine = virtio_host.protect()
     add_vlan(engine.guest, 100, filters=engine.guest.filters_vlans)
     for _ in range(2):
