@@ -1,4 +1,7 @@
-"""The steps for a site that runs the previous release: docs/guide/cluster.md#upgrade-checkpointd."""
+"""A cluster of the previous release is upgraded one host at a time, while its virtio guest serves a client.
+
+These steps follow docs/guide/cluster.md#upgrade-checkpointd.
+"""
 
 from __future__ import annotations
 
