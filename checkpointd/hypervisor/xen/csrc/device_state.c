@@ -333,7 +333,7 @@ void xen_state_set_index(uint8_t *state, const struct xen_queue *queue, uint16_t
     state[queue->index_at + 1] = (uint8_t)index;
 }
 
-/* Clear a bit of the big-endian number of `size` bytes at the reader's position, if that is within its section. */
+/* Clear a bit of the big-endian number of `size` bytes at the reader's position, if that is before its end. */
 static void clear_bit(uint8_t *state, const struct reader *r, unsigned size, unsigned bit)
 {
     if (r->at + size <= r->end)
@@ -344,7 +344,7 @@ void xen_state_drop_vlan_filters(uint8_t *state, uint32_t length)
 {
     for (uint32_t at = FILE_HEADER_SIZE; at < length;) {
         struct section section = section_at(state, at, length);
-        struct reader r = { state, section.data, section.end };
+        struct reader r = { state, section.data, length }; /* the filter's bitmap can resemble the next header */
 
         if (section.kind == VIRTIO_NET && parse_pci(&r, &(struct pci_device){ 0 })) {
             r.at += 2 + 1 + 1 + 2; /* the configuration's vector, the status, the ISR, and the selected queue */

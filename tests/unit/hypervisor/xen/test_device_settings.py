@@ -113,6 +113,19 @@ def test_guest_of_the_previous_release_keeps_its_vlans_and_its_cache_mode(
     assert disk_mode(engine) == UNCACHED
 
 
+def test_vlans_whose_filter_resembles_a_section_header_survive(virtio_host: VirtioHost, released_script: Path) -> None:
+    """The filter is a bitmap in the NIC's state. Here it has the bytes 4, 0, 0, 0, 0, 2, and a name of two letters."""
+    vlans = 10, 49, 62, 70
+    use_script(virtio_host, released_script)
+    engine = virtio_host.protect()
+    for vlan in vlans:
+        add_vlan(engine.guest, vlan, filters=True)
+    engine.checkpoint()
+    use_script(virtio_host, SCRIPT)
+    guest = virtio_host.take_over(engine).guest
+    assert all(receives(guest, vlan) for vlan in vlans)
+
+
 def test_guest_moves_to_a_host_of_the_previous_release_and_back(virtio_host: VirtioHost, released_script: Path) -> None:
     """There the guest can learn that its disk has no cache, so it must not get one again."""
     engine = virtio_host.protect()
