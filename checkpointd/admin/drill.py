@@ -1,15 +1,9 @@
-"""The command `drill`, on the guest's standby. The secondary runs the drill, and this process runs the probe.
-
-No request contains the probe, so neither a daemon nor another host can be made to execute one (SECURITY.md).
-"""
+"""The command `drill`, on the guest's standby. The secondary runs the drill, and this process runs the probe."""
 
 from __future__ import annotations
 
 import os
 import shlex
-import signal
-import subprocess
-import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,20 +13,19 @@ from checkpointd.admin import daemons
 from checkpointd.daemon import paths
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Reply, Request
-from checkpointd.daemon.drill import DrillPhase, DrillProgress, DrillResult, DrillSettings
+from checkpointd.daemon.drill import DrillPhase, DrillResult, DrillSettings
 from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.waiting import Output
 from checkpointd.ha import requests
-from checkpointd.util.closing import Closing
 from checkpointd.util.errors import DaemonError, DrillAbortedError, NoSuchDomainError, UsageError
 from checkpointd.util.proc import identify
+from checkpointd.util.shell_probe import Probe
 
 POLL: Final = 0.1  # s
 SLOW_POLL: Final = 1.0  # s; on a slow host, frequent polls take the CPU from the copy and the checkpoints
 POLL_SHARE: Final = 0.05  # of the time, at most, that polls may take until their interval is SLOW_POLL
-OUTPUT_TAIL: Final = 4096  # bytes of the probe's output that are shown
 _PROGRESS: Final = {
     DrillPhase.CHECKING: "Waiting for the readiness check.",
     DrillPhase.COPYING: "Copying the replica: {percent}%.",
@@ -87,13 +80,16 @@ def drill(
             raise DrillAbortedError(f"The drill was aborted. {error}") from error
 
     send(requests.StartDrill(guest.uuid, client, settings))
+    names = {"CHECKPOINTD_DRILL_GUEST": guest.name, "CHECKPOINTD_DRILL_UUID": guest.uuid}
     probe: Probe | None = None
     with ExitStack() as probing:
         while True:
             started = time.monotonic()
             progress = send(requests.PollDrill(client, probe.status if probe else None))
             if progress.phase is DrillPhase.PROBING:
-                probe = probe or probing.enter_context(Probe(command, guest, progress))
+                probe = probe or probing.enter_context(
+                    Probe(command, {**names, **progress.environment}, progress.namespace)
+                )
             elif probe:
                 for line in probe.output():
                     output.line(f"probe: {line}")
@@ -104,48 +100,3 @@ def drill(
             step = _PROGRESS.get(progress.phase, "Removing the copy.").format(percent=progress.copied_percent)
             output.progress(f"{guest.name}: {step}")
             time.sleep(min(max(POLL, (time.monotonic() - started) / POLL_SHARE), SLOW_POLL))
-
-
-class Probe(Closing):
-    """The running shell command with which an operator tests a drill's copy of the guest. Its process group is killed
-    by close(), and also if this process is killed.
-    """
-
-    def __init__(self, command: str, guest: ReplicaStatus, access: DrillProgress) -> None:
-        """Start `command` with the network namespace and the environment that `access` specifies. Raises OSError."""
-        enter = ("nsenter", f"--net={access.namespace}") if access.namespace else ()
-        variables = {"CHECKPOINTD_DRILL_GUEST": guest.name, "CHECKPOINTD_DRILL_UUID": guest.uuid, **access.environment}
-        with ExitStack() as stack:
-            self._output = stack.enter_context(tempfile.TemporaryFile())
-            # The group's leader reads the end of its input when this process closes the pipe or exits.
-            script = "trap '' HUP INT TERM TTIN TTOU; read line; kill -KILL 0"
-            leader = subprocess.Popen(("/bin/sh", "-c", script), stdin=subprocess.PIPE, process_group=0)
-            stack.enter_context(leader)
-            stack.callback(os.killpg, leader.pid, signal.SIGKILL)  # a password prompt may have stopped the group
-            self._process = subprocess.Popen(
-                (*enter, "/bin/sh", "-c", command),
-                stdin=subprocess.DEVNULL,
-                stdout=self._output,
-                stderr=self._output,
-                env={**os.environ, **variables},
-                process_group=leader.pid,
-            )
-            stack.callback(self._process.wait)
-            stack.callback(self._process.kill)
-            self._resources = stack.pop_all()
-
-    @property
-    def status(self) -> int | None:
-        """The exit status as a shell reports it; None: the probe is running."""
-        code = self._process.poll()
-        return code if code is None or code >= 0 else 128 - code
-
-    def output(self) -> list[str]:
-        """Return the lines in the last OUTPUT_TAIL bytes of the probe's standard output and error."""
-        fd = self._output.fileno()
-        return (
-            os.pread(fd, OUTPUT_TAIL, max(0, os.fstat(fd).st_size - OUTPUT_TAIL)).decode(errors="replace").splitlines()
-        )
-
-    def close(self) -> None:
-        self._resources.close()

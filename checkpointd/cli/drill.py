@@ -14,6 +14,7 @@ from checkpointd.daemon.host_config import tolerant_timeout_factor
 from checkpointd.daemon.units import MINUTE, parse_duration, parse_size
 from checkpointd.util import codec
 from checkpointd.util.errors import DrillAbortedError, DrillFailedError, UsageError
+from checkpointd.util.shell_probe import require_command
 
 TIMEOUT: Final = MINUTE  # ns; a guest resumes within seconds
 MIN_BUFFER: Final = 1 << 20  # bytes; the largest single write to an overlay
@@ -64,8 +65,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     if args.buffer < MIN_BUFFER or args.timeout == 0:
         raise UsageError("The drill was not started. Set --buffer to at least 1MiB, and --timeout to more than 0.")
-    if args.probe is not None and not args.probe.strip():  # such as an unset variable in a script
-        raise UsageError("--probe is empty, so it would test nothing. Specify a command, or omit the option.")
+    require_command(args.probe)
     secondary, guest = drill.find_replica(args.run_dir, args.guest)
     probe = args.probe or drill.installed_probe(guest.name)
     settings = DrillSettings(

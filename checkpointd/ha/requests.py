@@ -340,6 +340,7 @@ class PlanConversion(Request[Conversion]):
     uuid: Uuid
     standbys: tuple[str, ...]  # the IDs of the possible ones
     virtio: bool
+    file: str = ""  # the xl file to apply. Release 0.3.0 ignores this, so the caller must check the reply's `file`
     timeout = TOOLSTACK_TIMEOUT
 
 
@@ -355,6 +356,25 @@ class Convert(Request[str]):
     changes: tuple[str, ...]  # it fails unless the plan still has these
     timeout_ns: int
     timeout = COMMAND_TIMEOUT
+
+
+@dataclass(frozen=True)
+class ConvertWithProbe(Request[str]):
+    """Like Convert, but a restarted guest is up only once ReportProbe has reported that the probe has passed."""
+
+    convert: Convert
+    token: str  # random; it identifies this restart
+    timeout = COMMAND_TIMEOUT
+
+
+@dataclass(frozen=True)
+class ReportProbe(Request[bool]):
+    """Report whether the probe of a ConvertWithProbe has passed. Return whether the new domain has been started: until
+    then a probe would reach the old one, so its result is ignored.
+    """
+
+    token: str
+    passed: bool
 
 
 @dataclass(frozen=True)

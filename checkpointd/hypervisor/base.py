@@ -583,20 +583,21 @@ class Hypervisor(Protocol):
         ...
 
     def plan_conversion(
-        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool, named: str = ""
     ) -> Conversion:
         """Return the changes that `protect --restart` would make to a guest. Raises a CheckpointdError if it cannot.
 
         `info`: from with_requirements(). `cpus`: the CPU policies of the other hosts. `restart`: the running domain
-        cannot be protected as it is. `virtio`: also convert it to a virtio guest.
+        cannot be protected as it is. `virtio`: also convert it to a virtio guest. `named`: the path of a
+        configuration file whose differences from the running guest the operator wants; any others are refused.
         """
         ...
 
-    def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
+    def convert(self, info: DomainInfo, planned: Conversion, timeout: float, probe: Callable[[], bool] | None) -> str:
         """Apply a result of plan_conversion(): restart the guest if necessary, and rewrite its configuration file.
         Returns the path of the old file's backup, or "" if the file is unchanged. A guest that does not come up is
-        booted with its old configuration. `timeout`: s for its boot. Raises HypervisorError and StateError, whose
-        message gives the guest's state.
+        booted with its old configuration. `timeout`: s for its boot. `probe` is polled while the new domain runs, and
+        must return True in that time. Raises HypervisorError and StateError, whose message gives the guest's state.
         """
         ...
 

@@ -46,3 +46,5 @@ class Conversion:
     text: str = ""  # the new content of that file; "": it is unchanged
     advice: str = ""  # which other type of guest suits it
     refusals: tuple[CheckResult, ...] = ()  # of the guest's host, which the changes do not resolve
+    effects: tuple[str, ...] = ()  # of the changes on the parsed configuration, such as "type: pv -> pvh"
+    autostarts: tuple[str, ...] = ()  # the paths to remove

@@ -87,6 +87,8 @@ def _changes(name: str, planned: Conversion) -> Iterator[CheckResult]:
         hint = command * (change == planned.changes[-1])
         needed = refused("change", "changes-needed", change, hint, UnsupportedGuestError)
         yield needed if planned.restarts else warning("change", "changes-needed", change, hint)
+    if planned.effects:
+        yield ok("effects", f"{'; '.join(planned.effects)}.")
     if planned.advice:
         yield ok("best type", planned.advice)
 

@@ -7,12 +7,14 @@ agents do the work, so it continues if the command is interrupted. An error that
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple, TypeAlias
 
+from checkpointd.admin.cluster import probed_restart
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.etcd import EtcdError
@@ -39,6 +41,7 @@ from checkpointd.util.errors import (
     StateError,
     UnsupportedGuestError,
     UsageError,
+    WrongHostError,
 )
 from checkpointd.util.later_effects import continuing
 
@@ -50,6 +53,8 @@ class Restart(NamedTuple):
 
     virtio: bool
     timeout_ns: int
+    file: str = ""  # the absolute path of the xl file to apply, on this host; "": the one that equals the guest
+    probe: str = ""  # a shell command that must succeed after the restart
 
 
 class NewGuest(NamedTuple):
@@ -60,6 +65,21 @@ class NewGuest(NamedTuple):
     term: int  # its first one in the cluster
     request: requests.PlanConversion
     planned: Conversion  # the reply
+
+
+def _way_back(new: NewGuest, backup: str) -> str:
+    """Return the advice after a restart without a probe: what was tested, and how to boot the former configuration.
+    `backup`: the path of the guest's former file; "": the file is unchanged.
+    """
+    name, file = new.info.name, new.planned.file
+    steps = [["cp", backup, file]] * bool(backup) + [["xl", "shutdown", "-F", "-ww", name]]
+    steps.append(["xl", "create", file, f'uuid="{new.info.uuid}"'])  # the hosts' records know the guest by its UUID
+    undo = f"undo your own edits in {backup or file}, and " * bool(new.request.file)
+    return (
+        f"Without --probe, the only test was that {name} has sent a packet, or without a network has written to a "
+        f"disk. Check that it works. To return to its former configuration, run `checkpointd unprotect "
+        f"{shlex.quote(name)}`. Then on {new.owner.name}, {undo}run `{' && '.join(map(shlex.join, steps))}`."
+    )
 
 
 class Operations(Procedure):
@@ -92,6 +112,11 @@ class Operations(Procedure):
                     f"{spec.name} is in the cluster. {UNCHANGED} To convert it, first run `checkpointd unprotect "
                     f"{shlex.quote(spec.name)}`. Its replica volumes are used again."
                 )
+            if restart and restart.file:  # not an error, so that the command can be repeated
+                command = shlex.join(("checkpointd", "configure", spec.name, restart.file, "--restart"))
+                self._output.warn(
+                    f"{spec.name} is in the cluster, so the file is ignored. To apply it, run `{command}`."
+                )
             self._reconfigure(survey, uuid, wanted, options(spec.options))
         else:
             try:
@@ -122,15 +147,18 @@ class Operations(Procedure):
             self._output.progress("Waiting until a host is ready to be the standby.")
             time.sleep(self.interval)
 
-    def _examine(self, survey: Survey, name: str, wanted: Host | None, *, virtio: bool) -> NewGuest:
+    def _examine(self, survey: Survey, name: str, wanted: Host | None, *, virtio: bool, file: str = "") -> NewGuest:
         """Find the running guest `name` that is to join the cluster, and have its host plan the changes that it needs.
         `wanted` is the standby that the operator has named, and `virtio` requests a conversion to a virtio guest.
+        `file`: see Restart.
         """
         owner, info = self._locate(survey, name)
         if known := survey.find(info.uuid):
             raise UsageError(f"This guest is in the cluster as {known.name}. {UNCHANGED} Use that name.")
         if survey.find(info.name):
             raise UsageError(f"Another guest of the cluster is named {info.name}. {UNCHANGED} Rename this one.")
+        if file and owner.id != self._client.host:  # its file at that path may differ from the one that was edited
+            raise WrongHostError(f"{info.name} and its file are on {owner.name}. {UNCHANGED} Run this command there.")
         if owner.drain:
             raise ClusterError(f"{owner.name} is drained. {UNCHANGED} Run `checkpointd undrain {owner.name}`.")
         old = survey.state.guests.get(info.uuid)
@@ -138,27 +166,42 @@ class Operations(Procedure):
         if wanted:
             self._require_available(survey, wanted, owner, info.name)
         standbys = [wanted] if wanted else survey.candidates(owner.id, info.uuid)
-        request = requests.PlanConversion(info.uuid, tuple(host.id for host in standbys), virtio)
-        return NewGuest(owner, info, term, request, self._client.rpc.call(owner, request))
+        request = requests.PlanConversion(info.uuid, tuple(host.id for host in standbys), virtio, file)
+        planned = self._client.rpc.call(owner, request)
+        if file and planned.info and os.path.realpath(planned.file) != os.path.realpath(file):
+            raise UsageError(f"The agent of {owner.name} is too old to apply {file}. {UNCHANGED} Restart checkpointd.")
+        return NewGuest(owner, info, term, request, planned)
 
-    def _convert(self, new: NewGuest, timeout_ns: int) -> None:
+    def _convert(self, new: NewGuest, restart: Restart) -> None:
         """Have the owner's agent make the planned changes to a new guest, which may restart it. The agent completes or
         undoes them even if this command ends.
         """
         owner, name, planned = new.owner.name, new.info.name, new.planned
+        request = requests.Convert(new.request, planned.changes, restart.timeout_ns)
+        probe = restart.probe if planned.restarts else ""
         if planned.restarts:
             self._output.line(
                 f"Restarting {name}. If it does not come up, {owner} boots it as it was. If {owner}'s agent fails "
                 f"meanwhile, run `xl create {shlex.quote(planned.file)}` there, after `xl destroy` if the guest hangs."
             )
-        effect = f"{owner} continues with the changes. When {name} runs again, repeat this command."
+        effect = f"{owner} continues with the changes" + ", and undoes them unless the probe has passed" * bool(probe)
+        effect += f". When {name} runs again, repeat this command."
         with continuing(effect, unless=(HypervisorError, StateError, UsageError)):
             self._output.changed = True
-            backup = self._client.rpc.call(new.owner, requests.Convert(new.request, planned.changes, timeout_ns))
+            if probe:
+                backup = probed_restart.convert(self._client.rpc, new.owner, request, probe, self._output)
+            else:
+                backup = self._client.rpc.call(new.owner, request)
         self._output.line(f"{name} runs with the changes." + f" Its former file is {backup}." * bool(backup))
+        if probe:
+            self._output.line("The probe has passed.")
+        elif planned.restarts:
+            self._output.line(_way_back(new, backup))
 
     def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, restart: Restart | None) -> str:
-        new = self._examine(survey, name, wanted, virtio=bool(restart and restart.virtio))
+        new = self._examine(
+            survey, name, wanted, virtio=bool(restart and restart.virtio), file=restart.file if restart else ""
+        )
         owner, info, term, _, planned = new
         if planned.refusals or planned.info is None:
             reasons = (f"{each.name}: {each.message} {each.hint}".rstrip() for each in planned.refusals)
@@ -168,14 +211,19 @@ class Operations(Procedure):
         if changes or planned.restarts:
             self._output.line("\n  ".join([f"Changes on {owner.name}:", *planned.changes]))
             self._output.data["changes"] = list(planned.changes)
+        if planned.effects:
+            self._output.line("\n  ".join(["Their effects on the guest:", *planned.effects]))
+            self._output.data["differences"] = list(planned.effects)
         chosen = wanted
         if changes or planned.restarts or self._output.dry_run or term > 1:  # after a term, a host may have a copy
             chosen = self._admit(survey, spec, owner, wanted, trial=True)
         if planned.restarts and not restart:
             raise UnsupportedGuestError(f"The changes need a restart of {info.name}. {UNCHANGED} Add --restart.")
         self._output.plan(f"{'restart and ' * planned.restarts}protect {info.name}, which runs on {owner.name}")
+        if restart and restart.probe and not planned.restarts:
+            self._output.line(f"{info.name} needs no restart, so the probe is not run.")
         if restart and changes:
-            self._convert(new, restart.timeout_ns)
+            self._convert(new, restart)
             with continuing(f"{info.name} keeps running with the changes above, and without an autostart."):
                 return self._add(self._begin(), info.uuid, wanted, options, None)
         standby, old = self._admit(survey, spec, owner, chosen), survey.state.guests.get(info.uuid)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -40,6 +41,7 @@ class BlockingHandlers:
     def __init__(self, options: AgentOptions, local: LocalHost, state: Callable[[], ClusterState]) -> None:
         self._options, self._local, self._state = options, local, state
         self.cpus: dict[str, str] = {}  # the last HostReport.cpu of each peer, by its ID; also of one that is down
+        self._probe_passed: dict[str, threading.Event] = {}  # by the token of each restart that has started its domain
 
     def handlers(self) -> Handlers:
         local = self._local
@@ -59,6 +61,8 @@ class BlockingHandlers:
                 requests.PlanConversion(**plan), self._cpus()
             ),
             requests.Convert: lambda **request: local.convert(requests.Convert(**request), self._cpus()),
+            requests.ConvertWithProbe: self._convert_with_probe,
+            requests.ReportProbe: self._report_probe,
             requests.DescribeGuest: lambda name: local.describe_guest(name),
             requests.Redefine: lambda spec, edit: redefine(local.hypervisor, local.records, spec, edit),
             requests.CheckAddedDisks: lambda old, new: check_added_disks(
@@ -77,6 +81,20 @@ class BlockingHandlers:
 
     def _cpus(self) -> dict[str, CpuPolicy]:
         return {host: CpuPolicy.parse(self.cpus.get(host, "")) for host in self._state().hosts}
+
+    def _convert_with_probe(self, convert: requests.Convert, token: str) -> str:
+        def has_passed() -> bool:
+            return self._probe_passed.setdefault(token, threading.Event()).is_set()
+
+        try:
+            return self._local.convert(convert, self._cpus(), has_passed)
+        finally:
+            self._probe_passed.pop(token, None)
+
+    def _report_probe(self, token: str, *, passed: bool) -> bool:
+        if (event := self._probe_passed.get(token)) and passed:
+            event.set()
+        return event is not None
 
     def status(self) -> dict[str, list[Any]]:
         """Query this host's daemons, and return {"daemons": [...]} with the status of each that responds."""

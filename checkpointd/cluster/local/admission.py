@@ -57,7 +57,9 @@ def plan(
         refusals.append(check_cpu(info, standbys[0], [*cpus.values()]))
     try:
         restart = remaining != refusals
-        planned = hypervisor.plan_conversion(info, [*cpus.values()], restart=restart, virtio=request.virtio)
+        planned = hypervisor.plan_conversion(
+            info, [*cpus.values()], restart=restart, virtio=request.virtio, named=request.file
+        )
         hypervisor.require_allowed(planned.info or info)  # the next boot here is from the spec
     except CheckpointdError as error:
         failure = failed("configuration", error)

@@ -9,7 +9,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -999,14 +999,16 @@ class LocalHost:
         with self._converting(request, cpus) as (_, planned):
             return planned
 
-    def convert(self, request: requests.Convert, cpus: Mapping[str, CpuPolicy]) -> str:
+    def convert(
+        self, request: requests.Convert, cpus: Mapping[str, CpuPolicy], probe: Callable[[], bool] | None = None
+    ) -> str:
         """Plan a local guest's conversion again, and apply it with Hypervisor.convert(), which may restart the guest.
         Raises UsageError if the plan has refusals or differs from the request's, and CheckpointdError.
         """
         with self._converting(request.plan, cpus) as (info, planned):
             if planned.refusals or planned.changes != request.changes:
                 raise UsageError(f"{info.name} or its file has just changed, so it was not restarted. Retry.")
-            return self.hypervisor.convert(info, planned, request.timeout_ns / 1e9)
+            return self.hypervisor.convert(info, planned, request.timeout_ns / 1e9, probe)
 
     @contextmanager
     def _converting(

@@ -346,13 +346,13 @@ class EmbeddedHypervisor:
         return definition.redefine(old, edit, self.namespace)
 
     def plan_conversion(
-        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool, named: str = ""
     ) -> Conversion:
-        if restart or virtio:
+        if restart or virtio or named:
             raise UsageError(f"{info.name} is an embedded guest, and only a Xen guest can be converted.")
         return Conversion(info)
 
-    def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
+    def convert(self, info: DomainInfo, planned: Conversion, timeout: float, probe: Callable[[], bool] | None) -> str:
         """Do nothing and return "": an embedded guest needs no conversion in order to be protected."""
         return ""
 

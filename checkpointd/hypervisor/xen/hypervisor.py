@@ -56,6 +56,7 @@ from checkpointd.hypervisor.xen.toolstack import (
     autostart,
     config_file,
     eligibility,
+    guest_files,
     lifecycle,
     monitor,
     permissions,
@@ -323,21 +324,21 @@ class XenHypervisor:
         return new
 
     def plan_conversion(
-        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool
+        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool, named: str = ""
     ) -> Conversion:
-        return restarts.plan(self, info, cpus, self._allow.lists, restart=restart, virtio=virtio)
+        return restarts.plan(self, info, cpus, self._allow.lists, restart=restart, virtio=virtio, named=named)
 
-    def convert(self, info: DomainInfo, planned: Conversion, timeout: float) -> str:
+    def convert(self, info: DomainInfo, planned: Conversion, timeout: float, probe: Callable[[], bool] | None) -> str:
         def interfaces(domid: int) -> list[str]:
             with closing(Xenstore(self._libs)) as store:
                 return [*interfaces_of(store, domid)]
 
         if planned.restarts and planned.info:
-            restarts.Restart(self, info, timeout, interfaces).run(planned.info, planned.file)
+            restarts.Restart(self, info, timeout, interfaces, probe).run(planned.info, planned.file)
         return restarts.store(info, planned)
 
     def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
-        return config_file.edited(guests)
+        return guest_files.edited(guests)
 
     def clear_end(self, uuid: str) -> None:
         self._last.clear(uuid)

@@ -24,14 +24,15 @@ from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
 from checkpointd.hypervisor.xen.core.lib import lib
 from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
 from checkpointd.hypervisor.xen.toolstack import (
-    autostart,
     config_diff,
     config_file,
     conversion,
+    guest_files,
     lifecycle,
     permissions,
     requirements,
 )
+from checkpointd.hypervisor.xen.toolstack.guest_files import XlFile
 from checkpointd.util import atomic
 from checkpointd.util.check_result import CheckResult, failed
 from checkpointd.util.cpu_policy import CpuPolicy, cpuid_setting
@@ -58,38 +59,41 @@ def plan(
     *,
     restart: bool,
     virtio: bool,
+    named: str = "",
 ) -> Conversion:
     """Return the edits of the guest's xl file that its protection needs, and whether they need a restart. Changes
     nothing. See Hypervisor.plan_conversion() for the arguments and errors.
     """
-    running, file = json.loads(info.restore_config), config_file.find(info)
+    running, files = json.loads(info.restore_config), guest_files.candidates(info)
     restart |= virtio and not is_virtio(running)
+    restart |= bool(files and permissions.denied_settings(info.restore_config, allowed))  # a file can be corrected
+    file, edits = _select(info, files, named, restart=restart, virtio=virtio)
+    links, advice = tuple(map(str, guest_files.autostarts(info, file))), _advice(info.name, running)
+    removals = tuple(f"{link}: remove it, because the agents boot the guest" for link in links)
     if file is None:
-        if restart:
-            raise UsageError(
-                f"{info.name} needs changes, and no file {config_file.DIRECTORY}/*.cfg has its UUID {info.uuid}, or "
-                "its name and no uuid. Put its xl configuration there."
-            )
-        return Conversion(info, advice=_advice(info.name, running))
-    (path, text), new = file, info
-    if path.resolve().parent == (auto := config_file.DIRECTORY / "auto").resolve():  # store() would remove the file
-        raise UsageError(f"{path} is stored in {auto}. Make it a regular file, and {auto} a separate directory.")
-    settings: conversion.Settings = {} if "uuid" in conversion.values_in(text) else {"uuid": f'"{info.uuid}"'}
-    edits: tuple[str, ...] = ()
+        return Conversion(info, removals, advice=advice, autostarts=links)
+    path, text, new = file.path, file.text, info
+    settings: conversion.Settings = {} if file.uuid else {"uuid": f'"{info.uuid}"'}
+    if file.name != info.name:  # after `xl rename`
+        settings["name"] = json.dumps(info.name, ensure_ascii=False)
+    effects: list[str] = []
     refusals: list[CheckResult] = []
-    if restart := restart or bool(permissions.denied_settings(info.restore_config, allowed)):
+    if restart := restart or bool(edits):
         parsed = config_diff.with_macs_of(info.restore_config, config_file.parse(text, info.uuid))
-        config, edits = json.loads(parsed), config_diff.differences(info.restore_config, parsed)
-        if converts := virtio and not is_virtio(config):
-            _require_bootable(info.name, config)
+        config = json.loads(parsed)
         if lifecycle.decide(info.restore_config, lib.XEN_SHUTDOWN_POWEROFF).action != lifecycle.ShutdownAction.DESTROY:
             raise UnsupportedGuestError(f"{info.name} has on_poweroff set. Remove that, and restart the guest with xl.")
-        settings |= conversion.needed(text, config, virtio=converts)
+        settings |= conversion.needed(text, config, virtio=virtio and not is_virtio(config))
         # A PV domain has a different CPU policy than it gets after its conversion to PVH or HVM.
         cpu = replace(info.host_cpu, leaves=info.host_cpu.native) if running["c_info"]["type"] == "pv" else info.cpu
         if not all(cpu.fits(host) for host in cpus if host.vendor == cpu.vendor):
             settings["cpuid"] = cpuid_setting(cpu, (info.host_cpu, *cpus), parsed).removeprefix("cpuid=")
             cpu = replace(cpu, features=(0,), leaves=(0,) * len(cpu.leaves), arch_caps=0)  # only the vendor matters now
+        edited = config_file.parse(conversion.edit(text, settings), info.uuid)
+        effects += config_diff.differences(parsed, edited)
+        if is_virtio(result := json.loads(edited)) and not is_virtio(running):
+            _require_convertible(info.name, config, result)
+            effects += conversion.renamed_interfaces(result)
         new, refusals = _redefine(hypervisor, info, conversion.edit(text, settings), path, allowed)
         refusals += _missing_boot_files(info, path)
         new = new.requiring(cpu, new.emulator, host_cpu=info.host_cpu)
@@ -98,13 +102,42 @@ def plan(
     changes = [f"{path}: set {name} = {value}" for name, value in settings.items() if value]
     if removed := [name for name, value in settings.items() if not value]:
         changes.append(f"{path}: remove {', '.join(removed)}")
-    changes += [f"{path}: apply the earlier edit of {each}" for each in edits]
-    changes += [f"{link}: remove it, because the agents boot the guest" for link in filter(None, [_autostart(info)])]
+    changes += [*(f"{path}: apply {each}" for each in edits), *removals]
     if restart and not changes:
         changes.append(f"{path}: only restart the guest")
     text = conversion.edit(text, settings) if settings else ""
-    return Conversion(
-        new, tuple(changes), restart, str(path), text, _advice(info.name, running), refusals=tuple(refusals)
+    planned = Conversion(new, tuple(changes), restart, str(path), text, advice)
+    return replace(planned, refusals=tuple(refusals), effects=tuple(effects), autostarts=links)
+
+
+def _select(
+    info: DomainInfo, files: list[XlFile], named: str, *, restart: bool, virtio: bool
+) -> tuple[XlFile | None, tuple[str, ...]]:
+    """Return the guest's xl file among `files`, and its differences from the running guest. Only a file that the
+    operator has `named` can have any. It is None if no file equals a guest that needs no `restart`. Raises UsageError.
+    """
+    if named:  # only among the guest's files, because the path may be from another host
+        files = [each for each in files if os.path.realpath(each.path) == os.path.realpath(named)]
+    compared = {each: each.differences(info) for each in files}
+    for file, differences in compared.items():
+        if not differences or (not restart and _unstored(info, file.text)):
+            return file, ()
+    if named and files:
+        return files[0], compared[files[0]]
+    if not (restart or named):
+        return None, ()
+    if not files:
+        subject = f"{named} is not a file" if named else f"{info.name} needs changes, and there is no file"
+        raise UsageError(
+            f"{subject} {config_file.DIRECTORY}/*.cfg with the UUID {info.uuid}, or with the name {info.name} and "
+            "no uuid. Put the guest's xl configuration there, or a link to it."
+        )
+    listed = (f"{file.path} differs from the running guest: {'; '.join(each)}." for file, each in compared.items())
+    command, options = f"checkpointd protect {shlex.quote(info.name)}", "--restart" + " --virtio" * virtio
+    path = shlex.quote(str(files[0].path)) if len(files) == 1 else "FILE"
+    raise UsageError(
+        f"{' '.join(listed)} To keep {info.name} as it runs, correct the file, and run `{command} {options}`. To apply "
+        f"the differences, run `{command} {path} {options}` on the guest's host."
     )
 
 
@@ -130,8 +163,8 @@ def _redefine(
             copy = shlex.join(["install", "-D", "-m600", "-t", target, *files.values()])
             hint = (
                 f"Copies of the boot files need no permission. If they contain no key of dom0, run `{copy}`, and for "
-                f"each other host `tar -cP {shlex.quote(target)} | ssh HOST tar -xP`. Then set {lines} in {path}. "
-                f"{hint}"
+                f"each other host `tar -cP {shlex.quote(target)} | ssh HOST tar -xP`. Then set {lines} in {path}, "
+                f"and run `checkpointd protect {shlex.join((info.name, str(path)))} --restart` on its host. {hint}"
             )
         if "kernel" in omitted:
             omitted["bootloader"] = '"pygrub"'  # xl requires one of the two
@@ -173,11 +206,17 @@ def _first_sector(config: Mapping[str, Any]) -> bytes:
     return b""
 
 
-def _require_bootable(name: str, config: Mapping[str, Any]) -> None:
-    sector = _first_sector(config)
-    for obstacle in conversion.virtio_obstacles(config, sector):
-        raise UnsupportedGuestError(f"{name} cannot boot with virtio: {obstacle}. Omit --virtio ({GUEST_TYPES_PAGE}).")
-    if not conversion.is_prepared(sector):
+def _require_convertible(name: str, config: Mapping[str, Any], edited: Mapping[str, Any]) -> None:
+    """Raise UnsupportedGuestError unless the guest would work as the virtio guest `edited`. `config`: its file before
+    the edit, which still has its boot settings. If the operator has converted that, the boot is not checked.
+    """
+    sector, by_hand = _first_sector(config), is_virtio(config)
+    obstacles = (found for each in (config, edited) for found in conversion.virtio_obstacles(each, sector))
+    for obstacle in conversion.vif_obstacles(edited) if by_hand else obstacles:
+        raise UnsupportedGuestError(
+            f"{name} cannot become a virtio guest: {obstacle}. Change that, or omit --virtio ({GUEST_TYPES_PAGE})."
+        )
+    if not (by_hand or conversion.is_prepared(sector)):
         raise UnsupportedGuestError(f"{name} is not prepared for virtio. First run {conversion.PREPARE} in the guest.")
 
 
@@ -188,18 +227,11 @@ def _advice(name: str, config: Mapping[str, Any]) -> str:
     if is_virtio(config):
         return ""
     for obstacle in conversion.virtio_obstacles(config, _first_sector(config)):
-        return f"{'HVM' if config['c_info']['type'] == 'hvm' else 'PVH'}. It cannot boot with virtio: {obstacle}."
+        return f"{'HVM' if config['c_info']['type'] == 'hvm' else 'PVH'}. It cannot become a virtio guest: {obstacle}."
     return (
         f"virtio, which has the lowest latency. Run {conversion.PREPARE} in the guest, and then `checkpointd protect "
         f"{shlex.quote(name)} --restart --virtio`."
     )
-
-
-def _autostart(info: DomainInfo) -> Path | None:
-    """Return the file in /etc/xen/auto from which xendomains starts the guest at boot; None: there is none."""
-    directory = config_file.DIRECTORY / "auto"
-    found = autostart.starts_at_boot(info.uuid, info.name, [directory])
-    return found if found and found.parent == directory else None
 
 
 def store(info: DomainInfo, planned: Conversion) -> str:
@@ -213,14 +245,14 @@ def store(info: DomainInfo, planned: Conversion) -> str:
 
     def content(fd: int) -> bytes:
         os.fchmod(fd, path.stat().st_mode)
-        return planned.text.encode()
+        return planned.text.encode(errors="surrogateescape")
 
     path, backup = Path(planned.file).resolve(), ""
     try:
         if planned.text:
             os.link(path, backup := str(unused(path)))
             atomic.put(path.parent, path.name, content)
-        while link := _autostart(info):
+        for link in filter(os.path.lexists, map(Path, planned.autostarts)):
             if not link.is_symlink():
                 os.link(link, unused(config_file.DIRECTORY / link.name))
             atomic.remove(link.parent, link.name)
@@ -242,6 +274,7 @@ class Restart:
     old: DomainInfo  # from find()
     timeout: float  # s for the boot
     interfaces: Callable[[int], Sequence[str]]  # the names in dom0 of a domain's vifs and emulated NICs
+    probe: Callable[[], bool] | None = None  # returns whether the operator's probe has passed; only for the new domain
 
     def run(self, new: DomainInfo, file: str) -> None:
         """Shut the guest down, and boot it as `new`. If that does not come up, boot the old configuration, and raise
@@ -268,25 +301,30 @@ class Restart:
                 hypervisor.keep_shutdown_actions(uuid)
 
     def _boot(self, new: DomainInfo) -> None:
-        """Boot the guest, and wait until it has sent a packet, or without a network has written to a disk.
+        """Boot the guest, and wait until it has sent a packet, or without a network has written to a disk, and until
+        any probe has passed.
 
         Connected devices are no evidence: an initramfs that waits for its root has them too.
         """
         ports = self.interfaces(lifecycle.create(new.restore_config))
 
-        def is_up() -> bool:
+        def missing() -> str:
+            """Return the evidence of a successful boot that is still missing, as a clause; "": none."""
             if ended := self.hypervisor.ended(new.uuid):
                 raise HypervisorError(
                     f"Its domain has ended ({ended[1]}). See `xl dmesg` and the logs in /var/log/xen."
                 )
-            if ports:
-                return any(int(text_or_empty(INTERFACES / each / "statistics/rx_packets") or 0) for each in ports)
-            return not new.disks or self.hypervisor.written_bytes(new) > 0
+            has_passed = self.probe is None or self.probe()  # first: a silent guest replies to the probe
+            if ports and not any(int(text_or_empty(INTERFACES / it / "statistics/rx_packets") or 0) for it in ports):
+                return "It has sent no packet"
+            if not ports and new.disks and not self.hypervisor.written_bytes(new):
+                return "It has not written to a disk"
+            return "" if has_passed else "The probe has not passed"
 
-        if not self._within(self.timeout, is_up):
+        if not self._within(self.timeout, lambda: not missing()) and (clause := missing()):
             raise HypervisorError(
-                f"It has {'sent no packet' if ports else 'not written to a disk'} within {self.timeout:g} s. Watch "
-                "`xl console` during the next attempt. If it only needs longer, raise --restart-timeout."
+                f"{clause} within {self.timeout:g} s. Watch `xl console` during the next attempt. If it only needs "
+                "longer, raise --restart-timeout."
             )
 
     def _remove(self) -> None:

@@ -88,7 +88,8 @@ def first_guest(site: Site) -> None:
     assert [text for text in expected if text not in check] == []
     a.checkpointd("protect web --restart --virtio", "partitions as disks", code=refused)
     site.served_by(a)
-    a.run(from_guide("protect web --restart"), "web is protected by b")
+    command = re.sub("'curl .*'", f"'ping -c 1 -W 5 {ADDRESS}'", from_guide("protect web --restart"))  # no web server
+    a.run(f"{command} --restart-timeout 10m", "(?s)The probe has passed.*web is protected by b")
     site.served_by(a, booted=True)
     assert (kind, domain_of(a)) == ("pv", (domid + 1, "pvh"))
     a.run(f"test ! -L {AUTOSTART}; xl -N create -q {FILE} >/dev/null")
@@ -102,8 +103,9 @@ def failed_boot(site: Site) -> None:
     """A guest that finds no root after `protect --restart` is booted as it was, with every commit."""
     a = site.a
     a.write(FILE, broken := PV.replace("/dev/xvda2 ro", "/dev/xvda3 ro"))  # an edit since the guest's start
-    expected = r"(?s)earlier edit.*sent\s+no\s+packet.*booted\s+with\s+its\s+old\s+one"
-    a.checkpointd("protect web --restart --restart-timeout 30s", expected, code=HypervisorError.exit_code)
+    a.checkpointd("protect web --restart", r"differs\s+from\s+the\s+running", code=UnsupportedGuestError.exit_code)
+    expected = r"(?s)apply\s+cmdline.*sent\s+no\s+packet.*booted\s+with\s+its\s+old\s+one"
+    a.checkpointd(f"protect web {FILE} --restart --restart-timeout 30s", expected, code=HypervisorError.exit_code)
     site.served_by(a, booted=True)
     assert (domain_of(a)[1], a.run(f"cat {AUTOSTART}")) == ("pv", broken)
     site.b.run("lvs --noheadings vg", r"\A\Z")

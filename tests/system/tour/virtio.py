@@ -127,7 +127,8 @@ def virtio_convert(site: Site) -> None:
     """`protect --restart --virtio` restarts it as a virtio guest, with GRUB. Its light epochs pass an audit."""
     site.a.checkpointd("unprotect web")
     site.a.run(f"sed -i 's/vcpus = 1/vcpus = 2/' {FILE}")  # as in VIRTIO
-    site.a.run(from_guide("--restart --virtio").strip().splitlines()[0], "web is protected by b")
+    command = from_guide("--restart --virtio").strip().partition(" --probe")[0]  # the guest has no web server
+    site.a.run(command.replace(" web ", f" web {FILE} "), "web is protected by b")  # the name applies that edit
     site.served_by(site.a, booted=True)
     check_restart(site)
     site.a.checkpointd("check web", r"HVM with virtio devices\.\s+Xen\s+stops\s+it")

@@ -7,10 +7,11 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from checkpointd.admin.drill import Probe, drill, installed_probe
+from checkpointd.admin.drill import drill, installed_probe
 from checkpointd.daemon.drill import DrillPhase, DrillProgress
 from checkpointd.daemon.paths import CONFIG_VARIABLE
 from checkpointd.util.errors import DaemonError, DrillAbortedError, UsageError
+from checkpointd.util.shell_probe import Probe
 from tests.support.harness.processes import wait_stopped
 
 
@@ -37,9 +38,7 @@ def test_unusable_probe_is_refused_and_not_skipped(probe: Path, directory: int, 
 
 
 def test_probe_whose_process_group_is_stopped_is_killed() -> None:
-    guest = Mock(uuid="uuid")
-    guest.name = "web"
-    with Probe("echo Password:; kill -STOP 0", guest, DrillProgress(phase=DrillPhase.PROBING)) as running:
+    with Probe("echo Password:; kill -STOP 0", {}) as running:
         assert wait_stopped(running._process.pid)
         assert running.output() == ["Password:"]
     assert running.status == 137

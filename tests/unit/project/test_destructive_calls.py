@@ -56,6 +56,7 @@ REVIEWED = {
         + 2 * " open_exclusively"
     },
     "It writes no bytes, or the word is not a command that it runs.": {
+        "admin.cluster.guest_commands": "cp",
         "cluster.local.volumes": "lvremove rm",
         "devices.block.tracking.storage_probe": "O_WRONLY pwrite",
         "hypervisor.xen.devices.attached": "qemu-img",

@@ -20,10 +20,12 @@ def starts_at_boot(
 ) -> Path | None:
     """Return the configuration or save file from which this host starts the guest at boot, if there is one."""
     uuid_line = re.compile(
-        rf"""^\s*(uuid\s*=\s*["']{re.escape(uuid)}["']|<uuid>{re.escape(uuid)}</uuid>)""", re.MULTILINE | re.IGNORECASE
+        rf"""^([^#\n]*;)?\s*(uuid\s*=\s*["']{re.escape(uuid)}["']|<uuid>{re.escape(uuid)}</uuid>)""",
+        re.MULTILINE | re.IGNORECASE,
     )
     name_line = re.compile(
-        rf"""^\s*(name\s*=\s*["']{re.escape(name)}["']|<name>{re.escape(escape(name))}</name>)""", re.MULTILINE
+        rf"""^([^#\n]*;)?\s*(name\s*=\s*["']{re.escape(name)}["']|<name>{re.escape(escape(name))}</name>)""",
+        re.MULTILINE,
     )
     for path in sorted(path for directory in directories for path in _files(directory)):
         try:

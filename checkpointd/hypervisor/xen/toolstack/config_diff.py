@@ -15,11 +15,12 @@ from checkpointd.daemon.units import format_size
 # What libxl or xl adds. Such a setting is compared only if the file has it.
 _ADDED: Final = frozenset(
     {"video_memkb", "shadow_memkb", "iommu_memkb", "sched_params", "xenstore_quota", "msr_relaxed", "pirq", "nictype"}
-    | {"devid", "avail_vcpus", "vkbs", "colo_restore_enable"}
+    | {"devid", "vkbs", "colo_restore_enable"}
 )
-# The identity, the memory, which is compared separately, and a value that xl draws at random for each parse.
-_IGNORED: Final = frozenset({"domid", "name", "max_memkb", "target_memkb", "ms_vm_genid"})
-_SECTIONS: Final = ("c_info", "b_info", "type.hvm", "type.pvh", "arch_x86")  # xl.cfg(5) has no such prefixes
+# The identity, what is compared separately, and a value that xl draws at random for each parse.
+_IGNORED: Final = frozenset({"domid", "name", "max_memkb", "target_memkb", "avail_vcpus", "ms_vm_genid"})
+_SECTIONS: Final = ("c_info", "b_info", "type.hvm", "type.pvh", "type.pv", "arch_x86")  # xl.cfg(5) has no such prefixes
+_NOT_SHOWN: Final = ("passwd", "cpuid")  # a secret, and pages of bit masks
 
 
 def with_macs_of(stored: str, parsed: str) -> str:
@@ -52,7 +53,8 @@ def _normalized(text: str) -> dict[str, Any]:
     nics = {f"vif {number}": nic for number, nic in enumerate(config.pop("nics", ()))}
     # As at a boot (recreate.new_domain_config()).
     mib = min(build["max_memkb"], build.get("target_memkb") or build["max_memkb"]) >> 10
-    return {"memory": format_size(mib << 20), **config, **disks, **nics}
+    vcpus = len(build.get("avail_vcpus") or [0])  # `xl vcpu-set` changes them; libxl's default is one
+    return {"memory": format_size(mib << 20), "vcpus": vcpus, **config, **disks, **nics}
 
 
 def _compare(prefix: str, old: dict[str, Any], new: dict[str, Any], *, only_new: bool = False) -> Iterator[str]:
@@ -62,7 +64,9 @@ def _compare(prefix: str, old: dict[str, Any], new: dict[str, Any], *, only_new:
             continue
         if key in ("vfbs", "vkbs"):
             before, after = ({str(n): each for n, each in enumerate(devices or ())} for devices in (before, after))
-        if key.startswith(("disk ", "vif ")) and not (before and after):
+        if key in _NOT_SHOWN:
+            yield f"{prefix}{key}: changed"
+        elif key.startswith(("disk ", "vif ")) and not (before and after):
             device = before or after or {}
             target = device.get("pdev_path", device.get("bridge")) or "default"
             yield f"{key}: {'added' if after else 'removed'} ({target})"
@@ -70,4 +74,5 @@ def _compare(prefix: str, old: dict[str, Any], new: dict[str, Any], *, only_new:
             inner = prefix if key in _SECTIONS else f"{prefix}{key} "
             yield from _compare(inner, before or {}, after or {}, only_new=is_added)
         else:
-            yield f"{prefix}{key}: " + ("changed" if key == "passwd" else f"{before or 'none'} -> {after or 'none'}")
+            unset = "default" if "none" in (before, after) else "none"  # vga="none" is not the default
+            yield f"{prefix}{key}: {before or unset} -> {after or unset}"

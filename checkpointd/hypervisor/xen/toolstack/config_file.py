@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import shlex
 import tempfile
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
@@ -16,13 +13,12 @@ from checkpointd.daemon.units import format_size
 from checkpointd.hypervisor.base import AllowLists
 from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.hypervisor.xen.toolstack import config_diff, eligibility, permissions, recreate, requirements, xl
-from checkpointd.hypervisor.xen.toolstack.conversion import values_in
+from checkpointd.hypervisor.xen.toolstack.conversion import string_in, values_in
 from checkpointd.util.definition import Definition
 from checkpointd.util.domain_info import DISKS_MAX, MAX_PAGES, DomainInfo
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError, UsageError, VolumeError
-from checkpointd.util.problem import Problem
 
-DIRECTORY: Final = Path("/etc/xen")  # where operators keep NAME.cfg; Xen does not record the file of a domain
+DIRECTORY: Final = Path("/etc/xen")  # where operators keep NAME.cfg
 _CACHED_FILES: Final = 1024  # more than a cluster has guests
 _LOW_PFNS: Final = 1 << 20  # 4 GiB: every guest has special pages just below
 _HOLE_PFNS: Final = 1 << 18  # 1 GiB: an allowance for the MMIO hole, above which the RAM continues
@@ -85,58 +81,15 @@ def _require_supported(old: DomainInfo, new: xl.XlConfig) -> None:
         raise UnsupportedGuestError("A device in a driver domain cannot be protected. Remove its `backend`.")
 
 
-def find(guest: DomainInfo) -> tuple[Path, str] | None:
-    """Return the path and the text of a guest's xl file in /etc/xen, or None. Of several, NAME.cfg is preferred."""
-    return min((each[1:] for each in _files([guest])), key=lambda each: each[0].stem != guest.name, default=None)
-
-
-def _files(guests: Iterable[DomainInfo]) -> Iterator[tuple[DomainInfo, Path, str]]:
-    """Yield (guest, path, text) for each xl file in /etc/xen that defines one of `guests`. A file is matched by its
-    uuid, or by its name if it has no uuid.
-    """
-    by_uuid = {each.uuid: each for each in guests if "xl" in each.config}
-    by_name = {each.name: each for each in by_uuid.values()}
-    for path in sorted(DIRECTORY.glob("*.cfg")):
-        with suppress(OSError):
-            text = path.read_text(encoding="utf-8", errors="replace")
-            uuid = _setting(text, "uuid").lower()
-            if info := by_uuid.get(uuid) if uuid else by_name.get(_setting(text, "name")):
-                yield info, path, text
-
-
-def edited(guests: Iterable[DomainInfo]) -> dict[str, Problem]:
-    """Return by UUID a problem for each guest whose xl file on this host differs from its definition in the cluster."""
-    found = {}
-    for info, path, text in _files(guests):
-        if changes := _changes(info, text):
-            found[info.uuid] = Problem(
-                "config-not-applied",
-                f"{path} differs from the definition that the cluster boots: {changes}.",
-                f"To apply it, run `checkpointd configure {shlex.join((info.name, str(path)))} --restart` there. "
-                "Otherwise update or remove the file.",
-            )
-    return found
-
-
-def _changes(info: DomainInfo, text: str) -> str:
-    try:
-        return "; ".join(config_diff.differences(str(info.config["xl"]), parse(text, info.uuid)))
-    except (HypervisorError, OSError, ValueError, KeyError, TypeError, AttributeError):  # no file may end the agent
-        return "it could not be parsed"
-
-
-def _setting(text: str, name: str) -> str:
-    """Return the string setting `name` of an xl file, without quotes; "": it is not set. The last assignment counts."""
-    return values_in(text).get(name, "")[1:-1]
-
-
 @lru_cache(_CACHED_FILES)
 def parse(text: str, uuid: str) -> str:
     """Have xl convert the configuration `text` to libxl's JSON. `uuid` is added if the text sets none. Creates no
     domain. Raises HypervisorError.
     """
-    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".cfg") as file:  # xl reads only regular files
-        file.write(text if _setting(text, "uuid") else f'{text}\nuuid = "{uuid}"\n')
+    if not string_in(values_in(text), "uuid"):
+        text += f'\nuuid = "{uuid}"\n'
+    with tempfile.NamedTemporaryFile(suffix=".cfg") as file:  # xl reads only regular files
+        file.write(text.encode(errors="surrogateescape"))
         file.flush()
         output = xl.run("xl", "-N", "create", "-q", file.name, timeout=xl.TIMEOUT)
     try:

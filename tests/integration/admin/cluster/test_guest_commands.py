@@ -93,7 +93,7 @@ class FakeAgent:
             ],
             requests.CachedState: lambda: cluster.state,
             requests.DescribeGuest: self.describe_guest,
-            requests.PlanConversion: lambda uuid, standbys, virtio: Conversion(self.describe_guest(uuid)),
+            requests.PlanConversion: lambda uuid, **_: Conversion(self.describe_guest(uuid)),
             requests.CheckStandby: lambda spec, owner, sparse, source: [],
             requests.SparseDisks: lambda info: {},
             requests.PrepareStandby: self.prepare_standby,

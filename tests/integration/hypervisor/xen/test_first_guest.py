@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
+from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError, WrongHostError
 from deploy.demos.cluster_rig import wait_ready
 from tests.integration.hypervisor.xen.test_commands import Hosts, cluster, etcd  # noqa: F401 (fixtures)
 from tests.support.fakes.xen_host import cpus
@@ -121,6 +122,52 @@ def test_check_lists_all_changes_and_one_restart_makes_them(cluster: Hosts) -> N
     assert "differs from the definition" not in call(a, "status")[1]
     assert not b.json("protect", "web", "--restart")["changed"]
 
+    assert ("type: pv -> pvh" in output, "the only test was that web has sent a packet" in output) == (True, True)
+    unprotect, way_back = re.findall("`(.*?)`", output.partition("To return")[2])[:2]
+    b.run(*unprotect.split()[1:])
+    copy, *commands = map(shlex.split, way_back.split(" && "))
+    subprocess.run(copy, check=True)
+    for words in commands:
+        a.run(*words)
+    assert (a.domid, domain_type(a), a.config.read_text()) == (3, "pv", PV)
+
+
+@guest(PV)
+def test_file_that_differs_from_the_guest_is_booted_only_if_it_is_named(cluster: Hosts) -> None:
+    a, b = cluster
+    installer = PV.replace(PV_GRUB, f"/{BOOT_FILES[0]}")
+    a.config.write_text(installer)
+    code, refusal = call(b, "protect web --restart")
+    assert (code != 0, f"kernel: {PV_GRUB} -> /{BOOT_FILES[0]}" in refusal) == (True, True), refusal
+    assert f"`checkpointd protect web {a.config} --restart`" in refusal
+    assert call(b, f"protect web {a.config} --restart")[0] == WrongHostError.exit_code
+    assert f"/{BOOT_FILES[0]}" in a.run("protect", "web", str(a.config), "--restart", "--dry-run")
+    assert_files_unchanged(cluster, installer)
+
+    (own := a.config.with_name("web-run.cfg")).write_text(PV)
+    assert "web is protected by b" in b.run("protect", "web", "--restart")
+    assert (a.domid, a.toolstack.listing(2)[0]["config"]["b_info"]["kernel"]) == (2, PVH_GRUB)
+    assert (a.config.read_text(), PVH_GRUB in own.read_text(), autostart(a).is_symlink()) == (installer, True, False)
+    assert "differs from the definition" not in call(a, "status")[1]
+
+
+@guest(PV)
+def test_guest_keeps_its_new_configuration_only_if_the_probe_passes(cluster: Hosts) -> None:
+    """The probe runs in the command's process, which is not on the guest's host."""
+    a, b = cluster
+    code, output = b.call("protect", "web", "--restart", "--restart-timeout", "2s", "--probe", "exit 7")
+    output = " ".join(output.split())
+    assert (code, "The probe has not passed" in output) == (HypervisorError.exit_code, True), output
+    assert (a.domid, domain_type(a)) == (3, "pv")
+    assert_files_unchanged(cluster, PV)
+
+    (a.directory / "pvh-hangs").touch()  # the guest sends a packet only in reply to the probe
+    packets, tried = a.directory / "interfaces/vif4.0/statistics", b.directory / "tried"
+    probe = f"mkdir {tried} && exit 1; mkdir -p {packets}; echo 1 >{packets}/rx_packets; echo $CHECKPOINTD_STATE_DIR"
+    output = b.run("protect", "web", "--restart", "--probe", probe)
+    assert (f"probe: {b.directory}" in output, "The probe has passed" in output) == (True, True), output
+    assert (a.domid, domain_type(a), "To return" in output) == (4, "pvh", False)
+
 
 @pytest.mark.parametrize(
     "hosts",
@@ -147,10 +194,12 @@ def test_initramfs_of_dom0_is_refused_with_all_changes_and_its_copy_needs_one_re
     )
     for name in BOOT_FILES:  # the old configuration needs both
         repair = moved_away(a.directory / name)
-        code, output = call(a, "protect web --restart")
+        code, output = call(a, f"protect web {a.config} --restart")
         assert (code != 0, f"/{name} is missing" in output, a.domid) == (True, True, 1), output
         repair()
-    assert "web is protected by b" in a.run("protect", "web", "--restart")
+    (command,) = re.findall(r"`checkpointd (protect web /.*?)`", check)
+    assert "web is protected by b" in a.run(*command.split())
+    assert not a.json(*command.split())["changed"]
     build = a.toolstack.listing(a.domid)[0]["config"]["b_info"]
     assert (a.domid, build["kernel"], build["ramdisk"]) == (
         2,
@@ -251,7 +300,7 @@ def test_file_that_is_converted_by_hand_is_applied_with_one_restart(cluster: Hos
     autostart(a).unlink()
     assert "save/web" in call(a, "check web")[1], "no change removes this autostart"
     saved.unlink()
-    assert "web is protected by b" in a.run("protect", "web", "--restart", "--virtio")
+    assert "web is protected by b" in a.run("protect", "web", str(a.config), "--restart", "--virtio")
     assert (a.domid, domain_type(a)) == (2, "hvm")
 
 

@@ -29,7 +29,7 @@ from tests.support import ROOT
 from tests.support.fakes.xen_host import ROOT_VARIABLE, cpus
 from tests.support.fakes.xl_configs import virtio_config, xl_config
 
-_POSITIONAL = re.compile(r"(?:phy|file):([^,]+),(\w+),w")  # the syntax of a disk that xen-tools writes
+_POSITIONAL = re.compile(r"(?:phy|file):([^,]+),(\w+)(:cdrom)?,([wr])")  # the syntax of a disk that xen-tools writes
 
 
 class Toolstack:
@@ -191,24 +191,32 @@ class Toolstack:
         return subprocess.call(module_command("checkpointd.cli.main", *words)) if words else 0
 
 
+def _parse_disk(text: str) -> dict[str, object]:
+    if found := _POSITIONAL.fullmatch(text):
+        text = f"format=raw,vdev={found[2]},access={found[4]},{'devtype=cdrom,' * bool(found[3])}target={found[1]}"
+    given = dict(item.split("=") for item in text.split(","))
+    access, is_cd = given.pop("access", "w"), given.pop("devtype", "") == "cdrom"
+    flags = {"removable": 1, "is_cdrom": 1} if is_cd else {"readwrite": 1} if "w" in access else {}
+    return {"pdev_path": given.pop("target"), **given, **flags}
+
+
 def parse(text: str) -> str:
     """Return libxl's JSON for an xl configuration that is also valid TOML. An HVM guest is always a virtio guest."""
     given = {"type": "pv", "uuid": str(uuid4()), **tomllib.loads(text)}
-    specs = [_POSITIONAL.sub(r"format=raw,vdev=\2,target=\1", line) for line in given.get("disk", ())]
-    disks, vifs = (
-        [dict(item.split("=") for item in line.split(",") if item != "access=rw") for line in lines]
-        for lines in (specs, given.get("vif", ()))
-    )
+    vifs = [dict(item.split("=") for item in line.split(",")) for line in given.get("vif", ())]
     changes = {
         **{f"c_info/{key}": given[key] for key in ("name", "uuid", "type")},
-        **{f"b_info/{key}_memkb": int(given["memory"]) << 10 for key in ("max", "target")},
+        "b_info/target_memkb": int(given["memory"]) << 10,
+        "b_info/max_memkb": int(given.get("maxmem", given["memory"])) << 10,
+        **({"b_info/cmdline": given["extra"]} if "extra" in given else {}),
+        **({"b_info/type.hvm/boot": given["boot"]} if "boot" in given and given["type"] == "hvm" else {}),
         **({"b_info/kernel": given["kernel"], "b_info/bootloader": None} if "kernel" in given else {}),
         **({"b_info/ramdisk": given["ramdisk"]} if "ramdisk" in given else {}),
         "b_info/max_vcpus": int(given["vcpus"]),
         "b_info/cpuid": {"cpuid": [*map(cpus.parse_mask, given["cpuid"])], "msr": []} if "cpuid" in given else {},
         "b_info/avail_vcpus": [*range(int(given["vcpus"]))],
-        "disks": [{"pdev_path": disk.pop("target"), **disk, "readwrite": 1} for disk in disks],
-        "nics": [{"devid": 0, **vif} for vif in vifs],
+        "disks": [*map(_parse_disk, given.get("disk", ()))],
+        "nics": [{"devid": number, **vif} for number, vif in enumerate(vifs)],
     }
     return virtio_config(changes) if given["type"] == "hvm" else xl_config("pvh", changes)
 
@@ -227,14 +235,14 @@ def main() -> None:
             print(parse(Path(file).read_text()))
         case ["create", "-q", "-p", "-e", "/dev/null", *lines]:
             host.create(parse("\n".join(lines)))
-        case ["create", "-q", file]:
-            host.unpause(host.create(parse(Path(file).read_text())))
+        case ["create", "-q", file, *lines] | ["create", file, *lines]:
+            host.unpause(host.create(parse("\n".join([Path(file).read_text(), *lines]))))
         case ["migrate-receive", "-p"]:
             host.receive()
         case ["shutdown", "-F", domain]:
             print(f"Shutting down domain {host.domid(domain)}", file=sys.stderr)
             host.xen.host_power_off(host.domid(domain))
-        case ["destroy", domain]:
+        case ["destroy", domain] | ["shutdown", "-F", "-ww", domain]:
             host.destroy(host.domid(domain))
         case _:
             sys.exit("command not implemented")

@@ -18,7 +18,7 @@ from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import AllowLists, Capacity, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.toolstack import config_diff, config_file, conversion, requirements, xl
+from checkpointd.hypervisor.xen.toolstack import config_diff, config_file, conversion, guest_files, requirements, xl
 from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError
@@ -151,9 +151,9 @@ def test_volume_of_added_disk_is_occupied_unless_it_is_discarded(owner: Owner, c
 )
 def test_edited_file_of_guest_is_reported(owner: Owner, text: str, belongs: bool) -> None:
     (owner.directory / "any.cfg").write_text(text)
-    assert config_file.edited([owner.info]) == {}
+    assert guest_files.edited([owner.info]) == {}
     del owner.parsed["nics"]
-    assert ("vif 0: removed (guests)" in str(config_file.edited([owner.info]).get(UUID))) == belongs
+    assert ("vif 0: removed (guests)" in str(guest_files.edited([owner.info]).get(UUID))) == belongs
 
 
 def test_file_without_memory_has_the_default_of_libxl(owner: Owner) -> None:

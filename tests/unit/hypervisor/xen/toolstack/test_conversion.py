@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -51,9 +52,13 @@ def test_file_of_xen_tools_keeps_its_comments_and_other_settings() -> None:
         *XEN_TOOLS.splitlines()[:2],
         "memory      = '256'; ",
         "root        = '/dev/xvda2 ro'",
-        f"disk = [ {replicated(2, 'disk')}, {replicated(1, 'swap')}, '/srv/xen/tools.iso,,xvdc,cdrom' ]",
+        "disk        = [",
+        f"                  {replicated(2, 'disk')},  # 'root' ]",
+        f"                  {replicated(1, 'swap')},",
+        "                  '/srv/xen/tools.iso,,xvdc,cdrom',",
+        "              ]",
         "name        = 'web # type = \"pv\"'",
-        f"vif = [ 'mac={MAC}' ]",
+        f"vif         = [ 'mac={MAC}' ]",
         'type = "pvh"',
     ]
 
@@ -63,7 +68,9 @@ def test_edit_replaces_every_assignment_of_a_setting() -> None:
     assert conversion.values_in(conversion.edit(text, {"extra": None, "type": '"hvm"'})) == {"type": '"hvm"'}
 
 
-@pytest.mark.parametrize("changes", [{"format": "qcow2"}, {"script": "block-drbd"}, {"backend_domname": "storage"}])
+@pytest.mark.parametrize(
+    "changes", [{"format": "qcow2"}, {"script": "block-drbd"}, {"backend_domname": "storage"}, {"colo_enable": "True"}]
+)
 def test_disk_that_cannot_be_replicated_is_not_declared_raw(changes: dict[str, Any]) -> None:
     assert not conversion.needed("disk = ['any']", config("pvh", disk("xvda", **changes)), virtio=False)
 
@@ -74,7 +81,7 @@ def test_virtio_guest_gets_names_and_models_that_reach_qemu() -> None:
     parsed = config("hvm", disk("hda"), disk("xvde"), disk("xvdb", readwrite=0))
     values = conversion.values_in(converted(text, parsed, virtio=True))
     assert not {"builder", "usbdevice", "usbversion"} & values.keys()
-    assert values["vif"] == f"[ 'mac={MAC},model=virtio-net' ]"
+    assert values["vif"] == f"['mac={MAC},model=virtio-net']"
     assert [each.split(",")[1] for each in json.loads(values["disk"])] == ["vdev=hda", "vdev=sde", "vdev=sdb"]
 
 
@@ -128,11 +135,69 @@ def test_devices_that_are_added_to_a_list_are_all_kept() -> None:
     text = "disk = ['x']\ndisk = ['a' # first\n]\ndisk += ['b']\nvif = ['bridge=a']\nvif += ['bridge=b']"
     parsed = config("pvh", disk("xvda", "/a"), disk("xvdb", "/b", trusted="False"))
     parsed["nics"].append({"devid": 1, "mac": "00:16:3e:00:00:03"})
-    assert conversion.values_in(converted(text, parsed)) == {
-        "disk": '[ "format=raw,vdev=xvda,access=rw,script=block-checkpointd,target=/a", '
-        '"format=raw,vdev=xvdb,access=rw,script=block-checkpointd,untrusted,target=/b" ]',
-        "vif": f"[ 'bridge=a,mac={MAC}', 'bridge=b,mac=00:16:3e:00:00:03' ]",
-    }
+    assert converted(text, parsed).splitlines() == [
+        "disk = ['x']",
+        'disk = ["format=raw,vdev=xvda,access=rw,script=block-checkpointd,target=/a" # first',
+        "]",
+        'disk += ["format=raw,vdev=xvdb,access=rw,script=block-checkpointd,untrusted,target=/b"]',
+        f"vif = ['bridge=a,mac={MAC}']",
+        "vif += ['bridge=b,mac=00:16:3e:00:00:03']",
+    ]
+
+
+@pytest.mark.parametrize("value", [None, '"x"', "[ 'x' ]", "[ 'x', 'y' ]"])
+def test_comments_in_a_list_outlast_any_edit_of_it(value: str | None) -> None:
+    text = conversion.edit("a = 1; cpuid = [ # one\n 'b#', # 'two'\n 'c' ]; d = 2 # three", {"cpuid": value})
+    assert re.findall(r"# .*", text) == ["# one", "# 'two'", "# three"]
+    values = conversion.values_in(text)
+    assert re.findall("[xybc]", values.pop("cpuid", "")) == re.findall("[xy]", value or "")
+    assert values == {"a": "1", "d": "2"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "option"),
+    [
+        ({"discard_enable": "False"}, "no-discard"),
+        ({"discard_enable": "True"}, "discard"),
+        ({"direct_io_safe": True}, "direct-io-safe"),
+        ({"backend": "phy"}, "backendtype=phy"),
+        ({"trusted": "True"}, "trusted"),
+    ],
+)
+def test_replicated_disk_keeps_its_options(fields: dict[str, Any], option: str) -> None:
+    assert f",{option},target=" in converted("disk = ['any']", config("pvh", disk("xvda", **fields)))
+
+
+@pytest.mark.parametrize(
+    ("kind", "virtio", "kept"),
+    [("pv", True, ""), ("pvh", True, "hap"), ("hvm", True, "boot hap viridian"), ("pv", False, "boot viridian")],
+)
+def test_setting_without_an_effect_does_not_get_one_from_the_new_type(kind: str, kept: str, *, virtio: bool) -> None:
+    text = "acpi = 0\nboot = 'cd'\nhap = 0\nviridian = 1"
+    values = conversion.values_in(converted(text, config(kind), virtio=virtio))
+    assert [name for name in conversion.values_in(text) if name in values] == kept.split()
+
+
+@pytest.mark.parametrize(
+    ("vif", "obstacle"),
+    [
+        ({"rate_bytes_per_interval": 50000}, "has a rate"),
+        ({"script": "/etc/xen/scripts/vif-nat"}, "uses vif-nat"),
+        ({"ifname": "web-frontend"}, "too long for the interface web-frontend-emu"),
+        ({"ifname": "web-backend", "script": "vif-route"}, ""),
+    ],
+)
+def test_vif_that_would_not_work_as_a_tap_is_an_obstacle(vif: dict[str, Any], obstacle: str) -> None:
+    found = [*conversion.virtio_obstacles(config("pvh", disk("xvda")) | {"nics": [vif]}, GRUB)]
+    assert [obstacle in each for each in found] == [True] * bool(obstacle)
+
+
+@pytest.mark.parametrize(
+    ("order", "image", "boots"), [("dc", "/a.iso", False), ("d", "", False), ("dc", "", True), ("cd", "/a.iso", True)]
+)
+def test_boot_order_of_a_converted_guest_must_reach_its_disk_first(order: str, image: str, *, boots: bool) -> None:
+    parsed = config("hvm", disk("xvda"), disk("xvdc", image, is_cdrom=1), **{"type.hvm": {"boot": order}})
+    assert (not [*conversion.virtio_obstacles(parsed, GRUB)]) == boots
 
 
 def test_grub_for_pvh_replaces_firmware_because_xl_rejects_both() -> None:
