@@ -35,7 +35,7 @@
  * page in the log stays writable at no cost to the guest, so the log does not show whether it was written again. */
 #define CK_HARVEST_PEEK  0   /* no flag: return the log, and keep it */
 #define CK_HARVEST_CLEAN 1   /* then clear it; the guest's next write to each page faults */
-#define CK_HARVEST_FINAL 2   /* first add what the hypervisor itself has mapped writable; the guest is suspended */
+#define CK_HARVEST_FINAL 2   /* also add the pages that the hypervisor writes unlogged; the guest is suspended */
 
 /* Page types as PAGE_DATA carries them in bits 63-60 of a pfn word (libxc stream, section PAGE_DATA). */
 #define CK_PFN_MASK      0x000fffffffffffffull

@@ -78,7 +78,7 @@ class FileDomain:
         ended = None
         if self.has("ended"):
             ended = EndReason((self.directory / "ended").read_text(encoding="ascii"))
-        return DomainState(UUID, self.has("suspended"), ended, self.has("device-model"))
+        return DomainState(UUID, self.has("suspended"), ended, has_device_model=self.has("device-model"))
 
     def destroy_ioreq_server(self, domid: int, server: int) -> bool:
         return self.drop(f"ioreq-{server}")

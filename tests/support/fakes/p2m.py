@@ -22,7 +22,10 @@ def compile_fake_p2m(directory: Path) -> Any:
     text = source.read_text(encoding="ascii")
     return compile_fake_xen(
         directory / "fake_p2m.so",
-        [source, *backend_sources("p2m", "invalidation", "dirty_log", "async_call", "hypercall", "libs")],
+        [
+            source,
+            *backend_sources("p2m", "invalidation", "dirty_log", "hvm_context", "async_call", "hypercall", "libs"),
+        ],
         declared["types"](text) + declared["functions"](text),
     )
 

@@ -55,6 +55,21 @@ def acpi_events(pending: int, enabled: int) -> bytes:
     return FIRST + entry(13, 0, struct.pack("<IHH", 77, pending, enabled)) + END
 
 
+def viridian(domain: tuple[int, int], *vcpus: tuple[int, int]) -> bytes:
+    """Return an HVM context with the MSRs of the `domain`'s hypercall and reference TSC pages, and with those of each
+    vCPU's APIC assist and message pages. The other fields are odd, as an enabled MSR is.
+    """
+    hypercall, reference_tsc = domain
+    own = entry(15, 0, struct.pack("<4Q", hypercall, 0x1001, 0x1001, reference_tsc))
+    others = [entry(17, n, struct.pack("<27Q", a, 1, simp, *[0x1001] * 24)) for n, (a, simp) in enumerate(vcpus)]
+    return b"".join((FIRST, own, *others, END))
+
+
+def enabled(pfn: int) -> int:
+    """Return the value of a Viridian MSR that enables the page at `pfn`."""
+    return pfn << 12 | 1
+
+
 def set_context(guest: Any, context: bytes) -> None:
     """Give the guest of the fake Xen this HVM context."""
     guest.context[0 : len(context)] = context

@@ -37,6 +37,9 @@ MAP_FIXED = 0x10
 XTAB = 0xF
 END, PAGE_DATA, STATIC_DATA_END = 0, 1, 0x10
 EMULATOR_CONTEXT = 3  # libxl's
+CONTEXT_OFFSET = 40  # bytes; of the body of HVM_CONTEXT, which follows X86_TSC_INFO
+REFERENCE_TSC = b"\x01" * PAGE
+VIRIDIAN_PAGES = {15: {24: REFERENCE_TSC}, 17: {0: bytes(PAGE), 16: bytes(PAGE)}}  # by entry type and MSR offset
 
 
 class FakeDomains:
@@ -97,6 +100,20 @@ class FakeDomains:
             yield frames
         finally:
             os.close(frames)
+
+    def load_viridian_pages(self, uuid: str, records: bytes) -> None:
+        """Clear the pages that the Viridian entries of the HVM context in `records` enable, as Xen does at a load. It
+        then writes the reference TSC page for this host.
+        """
+        domain, at = self.the(uuid), CONTEXT_OFFSET
+        with self._frames(domain["domid"]) as frames:
+            while at + 8 <= len(records):
+                kind, _, length = struct.unpack_from("<HHI", records, at)
+                for offset, content in VIRIDIAN_PAGES.get(kind, {}).items():
+                    (msr,) = struct.unpack_from("<Q", records, at + 8 + offset)
+                    if msr & 1 and msr // PAGE in domain.get("pfns", ()):
+                        os.pwrite(frames, content, msr // PAGE * PAGE)
+                at = at + 8 + length if kind else len(records)
 
     def devices(self, uuid: str) -> bytes:
         """Return the record from which the finished domain's device model was started; b"": it has none."""
@@ -335,6 +352,7 @@ class _Receiver:
             raise EndedError("Unable to restore HVM context")
         assert self.domains.the(self.uuid)["pauses"], "the guest would run without its devices"
         self.domains.put(self.uuid, context=context.hex())
+        self.domains.load_viridian_pages(self.uuid, context)
         if self.fault("no-finish") is not None:
             time.sleep(3600)
         if self.fault("bad-device") is not None:

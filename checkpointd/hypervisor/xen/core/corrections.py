@@ -1,7 +1,7 @@
 """Corrects the state of a guest that Xen, or a checkpoint of checkpointd 0.3.0, has recorded incompletely.
 
 The firmware of an HVM guest moves the ACPI event block and PM timer from port 0x1f40 to 0xb000, by setting the HVM
-parameter ACPI_IOPORTS_LOCATION. The checkpoints of 0.3.0 lack that parameter if the engine had attached before the
+parameter ACPI_IOPORTS_LOCATION. The checkpoints of 0.3.0 omit that parameter if the engine had attached before the
 firmware ran. A guest that is restored without it cannot see its power button.
 """
 

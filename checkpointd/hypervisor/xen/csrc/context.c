@@ -77,7 +77,7 @@ static const struct { uint32_t index; bool guest_sets; } saved_params[XEN_PARAMS
     { 37, true },  /* VM86_TSS_SIZED */
     { XEN_CONSOLE_PFN, false },
     { 19, true },  /* ACPI_IOPORTS_LOCATION */
-    { 9, false },  /* VIRIDIAN */
+    { XEN_VIRIDIAN, false },
     { 12, false }, /* IDENT_PT */
     { 34, true },  /* VM_GENERATION_ID_ADDR */
     { 32, false }, /* IOREQ_SERVER_PFN */

@@ -230,6 +230,29 @@ static int remark_pages(struct xen_domain *d)
     return 0;
 }
 
+static void add_viridian_pfns(const struct xen_domain *d, struct ck_bitmap *bitmap)
+{
+    for (uint32_t i = 0; i < d->nr_viridian_pfns; i++)
+        if (d->viridian_pfns[i] < d->nr_pfns)
+            ck_bit_set(bitmap, d->viridian_pfns[i]);
+}
+
+/* Add the suspended guest's Viridian pages, which Xen writes without logging. Those of the previous checkpoint are
+ * added too, because Xen may have written one before the guest disabled it. The addresses are only in the context,
+ * which a checkpoint reads after the pages, so it is read once more here. Returns 0, or -EAGAIN: the log is intact. */
+static int add_viridian_pages(struct xen_domain *d, struct ck_bitmap *bitmap)
+{
+    int length = d->libs->xc_domain_hvm_getcontext(d->libs->ctrl, d->domid, d->viridian_context, d->context_bytes);
+
+    if (length < 0)
+        return -EAGAIN;
+    add_viridian_pfns(d, bitmap);
+    d->nr_viridian_pfns = xen_viridian_pages(d->viridian_context, (uint32_t)length, XEN_VCPU_PAGES | XEN_DOMAIN_PAGES,
+                                             d->viridian_pfns);
+    add_viridian_pfns(d, bitmap);
+    return 0;
+}
+
 int xen_harvest(void *domain, struct ck_bitmap *bitmap, int flags)
 {
     struct xen_domain *d = domain;
@@ -244,6 +267,8 @@ int xen_harvest(void *domain, struct ck_bitmap *bitmap, int flags)
         return -EAGAIN;
     if (d->thefts)
         return -ESTALE; /* the log is the other process's now */
+    if (final && d->viridian_context && (rc = add_viridian_pages(d, bitmap)) != 0)
+        return rc;
     requests = xen_p2m_requests(d);
     rc = read_log(d, clean ? XEN_LOG_CLEAN : XEN_LOG_PEEK, final ? XEN_LOG_MODE_FINAL : 0);
     if (rc && rc != -EAGAIN && clean)

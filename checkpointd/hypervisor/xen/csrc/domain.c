@@ -47,7 +47,10 @@ static int prepare(struct xen_domain *d, uint64_t max_pfns)
     if (!d->canaries || !d->expected
         || !d->libs->xc__hypercall_buffer_alloc_pages(d->libs->ctrl, &d->log, log_pages(d)))
         return -ENOMEM;
-    return xen_context_prepare(d);
+    rc = xen_context_prepare(d);
+    if (rc == 0 && xen_domain_param(d, XEN_VIRIDIAN) && !(d->viridian_context = malloc(d->context_bytes)))
+        return -ENOMEM;
+    return rc;
 }
 
 int xen_domain_new(struct xen_libs *libs, uint32_t domid, uint64_t max_pfns, const char *emulators,
@@ -86,6 +89,7 @@ void xen_domain_free(struct xen_domain *d)
         d->libs->xc__hypercall_buffer_free_pages(d->libs->ctrl, &d->log, log_pages(d));
     free(d->canaries);
     free(d->expected);
+    free(d->viridian_context);
     d->libs->xs_close(d->store);
     free(d);
 }

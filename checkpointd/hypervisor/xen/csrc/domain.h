@@ -8,6 +8,7 @@
 #define CHECKPOINTD_XEN_DOMAIN_H
 
 #include "async_call.h"
+#include "hvm_context.h"
 #include "hypervisor.h"
 #include "libs.h"
 #include "migration_detect.h"
@@ -55,6 +56,9 @@ struct xen_domain {
     uint64_t thefts;        /* nonzero once another process has cleaned or disabled the log */
     uint64_t suspicions;    /* how often an expected page was missing, which ballooning could also explain */
     uint64_t resolved;      /* how many of those cases have been investigated */
+    uint8_t *viridian_context; /* a buffer for HVM_CONTEXT; NULL: the guest has no Viridian enlightenments */
+    uint64_t viridian_pfns[XEN_VIRIDIAN_PAGES]; /* its Viridian pages at the last final harvest */
+    uint32_t nr_viridian_pfns;
 
     /* context.c */
     uint32_t context_bytes; /* size of HVM_CONTEXT for the maximum number of vCPUs */
@@ -153,6 +157,7 @@ int xen_context_prepare(struct xen_domain *domain);
 
 /* A parameter that only libxl sets, by its number in public/hvm/params.h; 0: the domain has none. */
 #define XEN_STORE_PFN   1
+#define XEN_VIRIDIAN    9
 #define XEN_CONSOLE_PFN 17
 uint64_t xen_domain_param(const struct xen_domain *domain, uint32_t index);
 

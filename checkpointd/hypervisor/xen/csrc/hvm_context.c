@@ -4,15 +4,18 @@
 #include <stdbool.h>
 #include <string.h>
 
+#include "hypervisor.h"
+
 #define MAX_VCPUS 128 /* HVM_MAX_VCPUS */
 
-enum { END = 0, LAPIC = 5, LAPIC_REGS = 6 }; /* HVM_SAVE_CODE() */
+enum { END = 0, LAPIC = 5, LAPIC_REGS = 6, VIRIDIAN_DOMAIN = 15, VIRIDIAN_VCPU = 17 }; /* HVM_SAVE_CODE() */
 
 #define DEADLINE      16    /* offset of tdt_msr in struct hvm_hw_lapic */
 #define LVT_TIMER     0x320 /* offset of that register in struct hvm_hw_lapic_regs */
 #define LVT_MASKED    (1u << 16)
 #define LVT_MODE      (3u << 17)
 #define LVT_DEADLINE  (2u << 17)
+#define VIRIDIAN_PFN  UINT64_C(0xffffffffffff) /* Xen ignores the higher bits (union hv_vp_assist_page_msr) */
 
 /* A position in a context. Start with { context, length }. */
 struct cursor {
@@ -60,4 +63,23 @@ void xen_arm_deadline_timers(uint8_t *context, uint32_t length)
             && unarmed[c.entry.vcpu])
             memcpy(unarmed[c.entry.vcpu], &past, sizeof past);
     }
+}
+
+uint32_t xen_viridian_pages(uint8_t *context, uint32_t length, uint32_t kinds, uint64_t *pfns)
+{
+    /* The saved MSRs that have a page's address. Bit 0 enables the page. */
+    static const struct { uint32_t kind; uint16_t type; uint32_t offset; } msrs[] = {
+        { XEN_DOMAIN_PAGES, VIRIDIAN_DOMAIN, 0 },  /* hypercall_gpa */
+        { XEN_DOMAIN_PAGES, VIRIDIAN_DOMAIN, 24 }, /* reference_tsc */
+        { XEN_VCPU_PAGES, VIRIDIAN_VCPU, 0 },      /* vp_assist_msr */
+        { XEN_VCPU_PAGES, VIRIDIAN_VCPU, 16 },     /* simp_msr */
+    };
+    uint32_t count = 0;
+    uint64_t msr;
+
+    for (struct cursor c = { .next = context, .left = length }; advance(&c);)
+        for (unsigned i = 0; i < sizeof msrs / sizeof *msrs && count < XEN_VIRIDIAN_PAGES; i++)
+            if (msrs[i].kind & kinds && read_field(&c, msrs[i].type, msrs[i].offset, &msr) && msr & 1)
+                pfns[count++] = msr >> CK_PAGE_SHIFT & VIRIDIAN_PFN;
+    return count;
 }

@@ -15,4 +15,13 @@
  * does not show whether that has happened, but an extra timer interrupt is harmless. Idempotent. */
 void xen_arm_deadline_timers(uint8_t *context, uint32_t length);
 
+/* The kinds of page that Xen writes for a guest with Viridian enlightenments, without logging the writes. */
+#define XEN_VCPU_PAGES     1u  /* each vCPU's APIC assist page and message page */
+#define XEN_DOMAIN_PAGES   2u  /* the hypercall page and the reference TSC page */
+#define XEN_VIRIDIAN_PAGES 258 /* the most pages of both kinds, with 128 vCPUs */
+
+/* Write the pfns of the enabled pages of these `kinds` to `pfns`, which has XEN_VIRIDIAN_PAGES elements, and return
+ * their number. The guest has chosen them, so they may have no memory. Does not change the context. */
+uint32_t xen_viridian_pages(uint8_t *context, uint32_t length, uint32_t kinds, uint64_t *pfns);
+
 #endif

@@ -14,7 +14,7 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -51,8 +51,9 @@ class DomainState:
     uuid: str
     suspended: bool
     ended: EndReason | None
+    _: KW_ONLY
     has_device_model: bool = False
-    suspending: bool = field(default=False, kw_only=True)  # it suspends when its device model replies to a vCPU
+    suspending: bool = False  # it suspends when its device model replies to a vCPU
 
 
 class IoreqServerError(HypervisorError):
@@ -143,7 +144,9 @@ class XenDomainOps:
         self._xen.check(rc, f"Cannot query domain {domid}")
         suspended, emulated = bool(lib.xen_is_suspended(info)), bool(lib.xen_has_emulator(info))
         handle, suspending = str(uuid.UUID(bytes=bytes(info.handle))), bool(lib.xen_is_suspending(info))
-        return DomainState(handle, suspended, self._end_of(info.flags), emulated, suspending=suspending)
+        return DomainState(
+            handle, suspended, self._end_of(info.flags), has_device_model=emulated, suspending=suspending
+        )
 
     def destroy_ioreq_server(self, domid: int, server: int) -> bool:
         rc = self._xen.lib.xen_ioreq_destroy(self._libs, domid, server)

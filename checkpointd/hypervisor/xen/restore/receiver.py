@@ -26,6 +26,7 @@ from typing import IO
 from checkpointd.hypervisor.xen.core.corrections import corrected
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
+from checkpointd.hypervisor.xen.restore.viridian import preserving_vcpu_pages
 from checkpointd.util import failpoints, syscalls
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, identify
@@ -109,13 +110,15 @@ class XlReceiver:
     def finish(self, context: bytes, devices: bytes) -> None:
         process = self._process
         assert process is not None, "create() was called"
+        assert self.domid is not None, "it has succeeded"
         self.check()
         refuse_others(self._domains, self.uuid, self.domid)
         self._stream.end(corrected(context), devices)
         self._unsent += PERMISSION
-        self._send()
-        failpoints.point("xl.stream-ended")
-        self._send_until(lambda: process.poll() is not None, self._limits.exit, "did not finish the domain")
+        with preserving_vcpu_pages(self._domains, self.domid, context):
+            self._send()
+            failpoints.point("xl.stream-ended")
+            self._send_until(lambda: process.poll() is not None, self._limits.exit, "did not finish the domain")
         if process.returncode:
             raise self._failed(f"{_exit_reason(process.returncode)} instead of finishing the domain")
         found = self._held()

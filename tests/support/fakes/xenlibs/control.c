@@ -159,6 +159,7 @@ int xc_domain_hvm_getcontext(struct xen_ctrl *c, uint32_t domid, uint8_t *buffer
 {
     if (!buffer)
         return guest.context_size > CONTEXT_BYTES ? (int)sizeof guest.context : CONTEXT_BYTES + 5;
+    guest.contexts_read++;
     if (guest.context_size) {
         if (size < guest.context_size)
             return set_errno(ENOSPC);

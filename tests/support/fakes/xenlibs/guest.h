@@ -30,6 +30,7 @@ struct guest {
     uint64_t params[PARAMS], params_read; /* HVM parameters, other than `drivers` and `sleeps`; calls that read one */
     uint8_t context[4000];
     uint32_t context_size; /* 0: the context is a filler */
+    uint64_t contexts_read;
 
     /* suspend */
     int manner;          /* enum manner */
@@ -56,7 +57,7 @@ struct guest {
     int fail_log;        /* errno of the next harvest */
     int fail_mark;       /* errno of marking a page */
     long long short_log; /* the next harvest returns this instead of the number of pages */
-    unsigned log_mode;   /* the last harvest's mode: XEN_LOG_MODE_FINAL also reports what Xen holds mapped */
+    unsigned log_mode;   /* of the last harvest */
 
     /* xenstore */
     unsigned prompt; /* this many watch events are delivered immediately; later ones with the next reply */
@@ -122,7 +123,7 @@ void fake_take(uint64_t pfn);
 /* Add a page that contains `value`. False: the pfn is populated, or no frame is free. */
 bool fake_give(uint64_t pfn, int64_t value);
 
-/* The guest writes to a page, whatever it is. */
+/* The guest writes to a page, whatever it is. Xen's own writes, as to a Viridian page, are not logged. */
 void fake_dirty(uint64_t pfn);
 /* Clean the log as another program. */
 void fake_clean(void);

@@ -12,11 +12,26 @@ from hypothesis import strategies as st
 
 from checkpointd.hypervisor.xen.core.context import CheckpointContext
 from checkpointd.hypervisor.xen.core.corrections import ACPI_PORTS, corrected, with_timers_armed
-from checkpointd.hypervisor.xen.core.lib import ffi, hvm_context
+from checkpointd.hypervisor.xen.core.lib import ffi, hvm_context, lib
 from checkpointd.hypervisor.xen.shell.loader import ContextLoader
-from tests.support.fakes.dom0 import Attached, Dom0
+from checkpointd.primary.memory.audit import WAIT_NS
+from checkpointd.primary.memory.capture import MemoryCapture
+from checkpointd.util.clock import Clock
+from checkpointd.wire.frames import AUDIT_ENTRY, Kind
+from tests.support.fakes.dom0 import NR_PFNS, RAM, Attached, Dom0
+from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND
 from tests.support.fakes.libxen import DOMID
-from tests.support.fakes.pvh_checkpoint import END, FIRST, acpi_events, entry, set_context, timers, with_context
+from tests.support.fakes.pvh_checkpoint import (
+    END,
+    FIRST,
+    acpi_events,
+    enabled,
+    entry,
+    set_context,
+    timers,
+    viridian,
+    with_context,
+)
 
 GENERATION_ID, FIP_WIDTH, VM86_TSS = 34, 36, 37  # HVM parameters
 GUEST_PARAMS = {ACPI_PORTS: 1, GENERATION_ID: 0xFC001000, FIP_WIDTH: 8, VM86_TSS: 265 << 32 | 0xFC002000}
@@ -107,3 +122,101 @@ def test_load_into_a_shell_arms_an_expired_deadline(dom0: Dom0) -> None:
     set_context(dom0.guest, FIRST + END)
     ContextLoader(dom0.libs, DOMID).load(CheckpointContext.parse(with_context(timers((DEADLINE, 0)))))
     assert hvm_context(dom0.libs, DOMID) == timers((DEADLINE, 1))
+
+
+class ProtectedGuest:
+    """A protected guest after its first sync, with a replica of its memory."""
+
+    def __init__(self, engine: Attached) -> None:
+        self.engine, self._now = engine, 0
+        engine.domain.enable_dirty_log()
+        self.memory = MemoryCapture(
+            engine.domain.table,
+            NR_PFNS,
+            KEY,
+            arenas=1,
+            arena_pages=NR_PFNS,
+            mapping_budget=2 * EXTENT * PAGE,
+            audit_pages=NR_PFNS,
+            suspend_timeout_ns=10 * SECOND,
+            clock=Clock(lambda: self._now),
+        )
+        self.replica: dict[int, bytes] = {}
+        self.audited: set[int] = set()
+        self.epoch()
+
+    def page(self, pfn: int) -> bytes:
+        return bytes(ffi.buffer(self.engine.dom0.lib.fake_page(pfn), PAGE))
+
+    def xen_writes(self, pfn: int) -> None:
+        """Change the page without logging that."""
+        self.engine.dom0.lib.fake_page(pfn)[0] ^= 1 + self._now // WAIT_NS % 255
+
+    def epoch(self, *, keep_log: bool = False) -> None:
+        """Take a checkpoint, apply it to the replica, and check the audit's digests against that."""
+        self._now += WAIT_NS
+        assert self.memory.take(0, keep_log=keep_log).status == 0
+        self.replica |= {pfn: self.page(pfn) for pfn in self.memory.dirty.carried[0] if pfn < RAM}
+        for frame in self.memory.part(0):
+            for pfn, digest in AUDIT_ENTRY.iter_unpack(frame.payload) if frame.kind is Kind.AUDIT else ():
+                assert digest == KEY.digest(self.replica[pfn]), pfn
+                self.audited.add(pfn)
+        self.memory.dirty.complete_epoch(0)
+
+    def differing(self) -> list[int]:
+        return [pfn for pfn in range(RAM) if self.replica[pfn] != self.page(pfn)]
+
+
+@pytest.fixture
+def windows(dom0: Dom0, tmp_path: Path) -> Iterator[ProtectedGuest]:
+    dom0.guest.params[lib.XEN_VIRIDIAN] = 1
+    set_context(dom0.guest, viridian((0, 0), (0, 0), (0, 0)))
+    with closing(Attached(dom0, tmp_path)) as attached, closing((guest := ProtectedGuest(attached)).memory):
+        yield guest
+
+
+@pytest.mark.parametrize("keep_log", [False, True])
+def test_viridian_pages_are_in_each_epoch_and_fail_no_audit(windows: ProtectedGuest, *, keep_log: bool) -> None:
+    pfns = [1, 2, 3, 4, 5, 6]
+    msrs = [enabled(pfn) for pfn in pfns]
+    set_context(windows.engine.dom0.guest, viridian(*zip(msrs[::2], msrs[1::2], strict=True)))
+    for _ in range(20):
+        for pfn in pfns:
+            windows.xen_writes(pfn)
+        windows.epoch(keep_log=keep_log)
+        assert windows.differing() == []
+    assert 7 in windows.audited
+
+
+def test_viridian_page_is_copied_once_more_after_it_is_disabled(windows: ProtectedGuest) -> None:
+    guest = windows.engine.dom0.guest
+    set_context(guest, viridian((0, 0), (enabled(3), 0), (0, 0)))
+    windows.epoch()
+    windows.xen_writes(3)
+    set_context(guest, viridian((0, 0), (enabled(3) - 1, 0), (0, 0)))
+    windows.epoch()
+    assert windows.differing() == []
+    windows.xen_writes(3)
+    windows.epoch()
+    assert windows.differing() == [3], "it no longer enlarges the epochs"
+
+
+@pytest.mark.parametrize("pfn", [RAM, NR_PFNS, (1 << 52) - 1])
+def test_viridian_page_without_memory_fails_no_checkpoint(windows: ProtectedGuest, pfn: int) -> None:
+    set_context(windows.engine.dom0.guest, viridian((enabled(pfn), 0), (enabled(pfn), 0), (0, 0)))
+    windows.epoch()
+    assert windows.differing() == []
+
+
+def test_guest_without_viridian_has_its_context_read_once(engine: Attached) -> None:
+    with closing((guest := ProtectedGuest(engine)).memory):
+        engine.dom0.guest.contexts_read = 0
+        guest.epoch()
+        assert engine.dom0.guest.contexts_read == 1
+
+
+def test_viridian_pages_are_at_most_those_of_the_largest_guest() -> None:
+    context = bytearray(viridian((1, 1), *[(1, 1)] * 128)[: -len(END)] * 2)
+    pfns = ffi.new("uint64_t[]", lib.XEN_VIRIDIAN_PAGES + 1)
+    kinds = lib.XEN_VCPU_PAGES | lib.XEN_DOMAIN_PAGES
+    assert lib.xen_viridian_pages(ffi.from_buffer("uint8_t[]", context), len(context), kinds, pfns) == 2 + 2 * 128

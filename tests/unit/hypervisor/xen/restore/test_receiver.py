@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from checkpointd.hypervisor.xen.core.corrections import ACPI_PORTS
+from checkpointd.hypervisor.xen.restore.memory import MappedMemory
 from checkpointd.hypervisor.xen.restore.receiver import PIPE_SIZE, XlReceiver
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.writer import record
-from tests.support.fakes.pvh_checkpoint import acpi_events, timers, with_context
+from tests.support.fakes.pvh_checkpoint import acpi_events, enabled, timers, viridian, with_context
 from tests.support.fakes.scripts import script
-from tests.support.fakes.xl import FakeDomains
+from tests.support.fakes.xl import PAGE, REFERENCE_TSC, FakeDomains
 from tests.support.fakes.xl_guest import CONFIG, PATIENT, STATIC, UUID, devices, tail
 from tests.support.harness.processes import stop_process, until
 
@@ -55,6 +57,32 @@ def test_finish_corrects_checkpoint_of_previous_release(
     create(receiver)
     receiver.finish(received, b"")
     assert xen.the(UUID)["context"] == loaded.hex()
+
+
+@pytest.mark.parametrize("fault", [None, "bad-device"])
+def test_finish_preserves_viridian_pages_of_vcpus(xen: FakeDomains, receiver: XlReceiver, fault: str | None) -> None:
+    """After a failure, the next attempt uses the same frames. The reference TSC page must describe the new host."""
+    create(receiver)
+    assert receiver.domid is not None
+    with closing(MappedMemory(xen, 16)) as memory:
+        memory.attach(receiver.domid)
+        pages = [bytes([0x10 + pfn]) * PAGE for pfn in range(16)]
+        memory.write(range(16), b"".join(pages))
+        context = viridian((enabled(1), enabled(2)), (enabled(3), enabled(4)), (enabled(5), enabled(3)))
+        if fault:
+            xen.inject(fault)
+        with pytest.raises(HypervisorError) if fault else nullcontext():
+            receiver.finish(with_context(context), b"")
+        pages[2] = REFERENCE_TSC
+        assert ctypes.string_at(memory.address, 16 * PAGE) == b"".join(pages)
+
+
+def test_finish_with_unmappable_viridian_page_succeeds(xen: FakeDomains, receiver: XlReceiver) -> None:
+    create(receiver)
+    xen.put(UUID, pfns=[3])
+    xen.inject("no-map")
+    receiver.finish(with_context(viridian((0, 0), (enabled(3), 0))), b"")
+    assert xen.the(UUID)["name"] == "guest"
 
 
 def test_finish_after_sigstop_of_secondary_does_not_time_out(xen: FakeDomains, receiver: XlReceiver) -> None:
