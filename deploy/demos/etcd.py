@@ -147,7 +147,7 @@ class EtcdCluster(Closing):
         flags = [f"--endpoints={member.url}"]
         if bundle := member.certificates:
             flags += [f"--cacert={bundle}/ca.crt", f"--cert={bundle}/client.crt", f"--key={bundle}/client.key"]
-        _etcdctl(member.prefix, *flags, "snapshot", "save", str(file))
+        _run(*member.prefix, _program("etcdctl", "etcd-client"), *flags, "snapshot", "save", str(file))
 
     def rebuild(self, snapshot: Path | None = None, *, same_id: bool = False) -> None:
         """Replace the data of all members by `snapshot`, or by none, and start them. The cluster ID changes, unless
@@ -159,7 +159,9 @@ class EtcdCluster(Closing):
         for member in self.members:
             shutil.rmtree(self.directory / member.name)
             if snapshot:
-                _etcdctl((), "snapshot", "restore", str(snapshot), *self._bootstrap_flags(member))
+                # etcd 3.4 has no etcdutl, and the etcdctl of 3.6 cannot restore.
+                restorer = shutil.which("etcdutl") or _program("etcdctl", "etcd-client")
+                _run(restorer, "snapshot", "restore", str(snapshot), *self._bootstrap_flags(member))
         self.start()
 
     def close(self) -> None:
@@ -193,8 +195,7 @@ def _environment() -> dict[str, str]:
     return {"PATH": os.environ.get("PATH", os.defpath)}
 
 
-def _etcdctl(prefix: Sequence[str], *arguments: str) -> None:
-    command = [*prefix, _program("etcdctl", "etcd-client"), *arguments]
+def _run(*command: str) -> None:
     result = subprocess.run(command, env=_environment(), capture_output=True, text=True, timeout=PATIENCE, check=False)
     if result.returncode:
         raise RigError(f"`{' '.join(command)}` failed. Fix the cause below, then retry.\n{result.stderr[-LOG_TAIL:]}")

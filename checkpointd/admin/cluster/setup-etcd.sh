@@ -207,8 +207,14 @@ done
 if [ -n "$backup" ]; then
     # The cluster ID follows from the token, which must be the same on all members and new for each backup.
     token=$(sha256sum <"$backup")
+    case $(etcd --version) in
+    *'etcd Version: 3.'[45].*) program=etcdctl ;;
+    *) program=etcdutl ;; # later releases of etcdctl cannot restore
+    esac
+    command -v $program >/dev/null ||
+        fail "$program is not installed. Nothing was changed. Install it from the same release as etcd."
     rm -rf "$data.new"
-    output=$(etcdctl snapshot restore "$backup" --data-dir="$data.new" --name="$(setting NAME)" \
+    output=$($program snapshot restore "$backup" --data-dir="$data.new" --name="$(setting NAME)" \
         --initial-cluster="$(setting INITIAL_CLUSTER)" --initial-cluster-token="${token%% *}" \
         --initial-advertise-peer-urls="$peer" 2>&1) ||
         fail "Cannot restore $backup: $(echo "$output" | tail -n 1). Nothing was changed."

@@ -219,6 +219,33 @@ def test_member_accepts_only_the_members_addresses(machines: Machines, capsys: p
         assert set(priority.findall(daemon)) == set(priority.findall(unit)), "one daemon could starve another"
 
 
+@pytest.mark.parametrize(
+    ("version", "programs", "restorer"),
+    [
+        ("3.4.23", "etcdctl", "etcdctl"),
+        ("3.4.23", "etcdctl etcdutl", "etcdctl"),  # that etcdutl is of another release
+        ("3.5.16", "etcdctl", "etcdctl"),
+        ("3.6.5", "etcdctl etcdutl", "etcdutl"),
+        ("3.40.0", "etcdctl etcdutl", "etcdutl"),
+        ("3.6.5", "etcdctl", None),
+    ],
+)
+def test_restore_uses_the_program_that_can_restore_in_that_release(
+    machines: Machines, version: str, programs: str, restorer: str | None
+) -> None:
+    machines.certificates("a")
+    directory = machines.directory / "bin"
+    scripts = {name: f'echo "{name} $1 $2 has failed"; exit 1' for name in programs.split()}
+    for name, script in (scripts | {"etcd": f"echo etcd Version: {version}"}).items():
+        (directory / name).write_text(f"#!/bin/sh\n{script}\n")
+        (directory / name).chmod(0o755)
+    for name in ("dirname", "env", "rm", "sed", "sh", "sha256sum", "tail", "tr"):  # but no etcdutl of this machine
+        (directory / name).symlink_to(shutil.which(name) or name)
+    error = machines.shell("a", f"touch backup; PATH={directory} sh out/a/setup-etcd --restore backup").stderr
+    assert (f"{restorer} snapshot restore has failed" if restorer else "etcdutl is not installed") in error
+    assert "Nothing was changed" in error
+
+
 def test_refused_connection_is_not_followed_by_a_tls_probe(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
     machines.certificates("a")
     monkeypatch.setattr(etcd.Endpoint, "_handshake_failure", lambda _: pytest.fail("it may take a whole timeout"))
