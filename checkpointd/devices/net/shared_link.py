@@ -7,9 +7,13 @@ connection has priority (wire/sockets.py), but only some queueing disciplines an
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from checkpointd.devices.net.topology import OVS, Interface, read_interfaces, route_to
 from checkpointd.util.problem import Problem, ProblemCode
+
+# Frames. An epoch's output is released at once. fq_codel holds about this many, but pfifo_fast only 1000 by default.
+QUEUE_LENGTH: Final = 10_000
 
 
 def check(peer: str) -> Problem | None:
@@ -24,11 +28,11 @@ def check(peer: str) -> Problem | None:
         )
 
 
-def _problem(code: ProblemCode, cause: str) -> Problem:
+def _problem(code: ProblemCode, cause: str, hint: str = "") -> Problem:
     return Problem(
         code,
         f"{cause} A guest that floods this link can get the primary's host fenced.",
-        "Replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority.",
+        f"Replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority.{hint}",
     )
 
 
@@ -49,7 +53,10 @@ def sharing(interfaces: Mapping[int, Interface], outgoing: int) -> Problem | Non
     if not shared:
         return None
     names = ", ".join(f"{interfaces[index].name} (qdisc {interfaces[index].qdisc})" for index in sorted(shared))
-    return _problem("shared-link", f"Heartbeats share {names} with guest traffic from {', '.join(vifs)}.")
+    short = [interfaces[index].name for index in sorted(shared) if interfaces[index].queue_length < QUEUE_LENGTH]
+    commands = " and ".join(f"`ip link set {name} txqueuelen {QUEUE_LENGTH}`" for name in short)
+    hint = f" With pfifo_fast, run {commands}, or it drops bursts of the guests' output." if short else ""
+    return _problem("shared-link", f"Heartbeats share {names} with guest traffic from {', '.join(vifs)}.", hint)
 
 
 def _uplinks(interfaces: Mapping[int, Interface], top: int) -> set[int]:

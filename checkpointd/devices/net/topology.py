@@ -18,7 +18,7 @@ from checkpointd.util.netlink import NLM_F_DUMP, Attributes, NetlinkSocket, attr
 
 _RTM_GETLINK, _RTM_GETADDR, _RTM_GETROUTE = 18, 22, 26
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_LINK, _IFLA_QDISC, _IFLA_MASTER, _IFLA_OPERSTATE = 1, 3, 5, 6, 10, 16
-_IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_AF_SPEC, _IFLA_LINK_NETNSID = 18, 20, 26, 37
+_IFLA_TXQLEN, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_AF_SPEC, _IFLA_LINK_NETNSID = 13, 18, 20, 26, 37
 _IFLA_INFO_KIND, _IFLA_INFO_SLAVE_KIND, _IFLA_INFO_SLAVE_DATA = 1, 4, 5
 _IFLA_INET_CONF = 1  # an array of u32 that starts with IPV4_DEVCONF_FORWARDING
 _EVENT_INDEX = struct.Struct("20xi")  # the interface in a message with a struct ifinfomsg or tcmsg
@@ -60,6 +60,7 @@ class Interface:
     routes: bool = False  # the host forwards the IPv4 packets that it receives here
     addresses: tuple[IPv4Interface | IPv6Interface, ...] = ()  # without link-local ones
     alias: str = ""  # free text from `ip link set NAME alias`
+    queue_length: int = 0  # frames (txqueuelen); the limit of pfifo_fast, but not of fq_codel
 
 
 def read_interfaces() -> dict[int, Interface]:
@@ -173,6 +174,7 @@ def _parse(flags: int, attributes: Attributes, addresses: list[IPv4Interface | I
         routes=bool(_number(ipv4, _IFLA_INET_CONF)),
         addresses=tuple(addresses),
         alias=_text(attributes, _IFLA_IFALIAS),
+        queue_length=_number(attributes, _IFLA_TXQLEN),
     )
 
 

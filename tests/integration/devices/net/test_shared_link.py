@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,10 +19,12 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.listener import Listener
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, dealer, new_context
+from tests.support import ROOT
 from tests.support.harness.processes import TIMEOUT
-from tests.support.rigs.network import CLIENT, CLIENT6, Network, network
+from tests.support.rigs.network import CLIENT, CLIENT6, Network, frame, network
 
 TC_PRIO_INTERACTIVE = 6  # <linux/pkt_sched.h>
+SO_SNDBUFFORCE = 32  # <asm-generic/socket.h>
 SHARED = "Heartbeats share uplink (qdisc noqueue) with guest traffic from "
 
 
@@ -83,6 +87,28 @@ def test_dedicated_link_is_shared_only_with_routed_guests(net: Network) -> None:
     assert link_to(net, "10.1.0.2", "address add 10.1.0.1/24 dev sync0") is None
     assert "share sync0" in str(link_to(net, "10.1.0.2", "link set vif1.0 nomaster"))
     assert link_to(net, "127.0.0.1") is None
+
+
+def test_advised_queue_holds_the_output_of_an_epoch(net: Network) -> None:
+    def dropped() -> int:
+        """Send 100 ms of 300 Mb/s to a link that accepts no frame, and return how many its queue has dropped."""
+        net.dom0.tc("qdisc add dev uplink root handle 1: tbf rate 8bit burst 2k limit 64m")
+        net.dom0.tc("qdisc add dev uplink parent 1:1 pfifo_fast")
+        with net.guest.wire() as guest:
+            guest.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, 64 << 20)  # queued frames count against the sender
+            guest.settimeout(TIMEOUT)
+            for _ in range(2700):
+                guest.send(frame(bytes(1400)))
+        _, queue = json.loads(net.dom0.tc("-s -j qdisc show dev uplink"))
+        net.dom0.tc("qdisc del dev uplink root")
+        return int(queue["drops"])
+
+    problem = link_to(net, CLIENT, "address add 10.0.0.9/24 dev br0")
+    (advice,) = re.findall(r"`ip (.*?)`", str(problem))
+    assert f"`ip {advice.replace('uplink', 'eth0')}`" in (ROOT / "docs/guide/network.md").read_text()
+    assert dropped() > 0
+    assert "txqueuelen" not in str(link_to(net, CLIENT, advice))
+    assert dropped() == 0
 
 
 def test_link_without_route_is_reported_as_unknown(net: Network) -> None:
