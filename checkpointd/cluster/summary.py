@@ -240,7 +240,7 @@ def summarize(
             zone=host.zone,
             up=True if id_ in alive else False if _has_heartbeats(state, etcd) else None,
             reachable=id_ in reports,
-            problem=_host_problem(host.name, reports.get(id_), alive.get(id_)),
+            problem=_host_problem(state, id_, reports.get(id_), alive.get(id_)),
             other_guests=reports[id_].other_guests if id_ in reports else (),
             drain=host.drain,
             version=reports[id_].version if id_ in reports else "",
@@ -273,15 +273,16 @@ def _has_heartbeats(state: ClusterState, etcd: EtcdSummary) -> bool:
     return etcd.quorum and not state.frozen
 
 
-def _host_problem(name: str, report: HostReport | None, alive: str | None) -> Problem | None:
-    """Return why the host `name` could not take part in a failover, or that it is alive without sending a report;
+def _host_problem(state: ClusterState, host: HostId, report: HostReport | None, alive: str | None) -> Problem | None:
+    """Return why a host could not take part in a failover, or that it is alive without sending a report;
     otherwise None. `alive` is a clause with the evidence that it is alive, or None if there is none.
     """
+    name = host_name(state, host)
     if report:
         problem = report.problem or report.secondary_problem
         return problem and on_host(name, problem)
     message = f"The agent on {name} sends no report. The host counts as up, because {alive}."
-    return Problem("agent-unreachable", message, _agent_hint(name)) if alive else None
+    return Problem("agent-unreachable", message, _agent_hint(state, host)) if alive else None
 
 
 def on_host(name: str, problem: Problem) -> Problem:
@@ -542,15 +543,19 @@ class _GuestView:
     def _without_owner(self) -> Verdict:
         replica, owner, standby = self._replica, self._owner_name, self._standby_name
         if replica and replica.state is ReplicaState.STANDBY:
-            return GuestState.UNPROTECTED, _agent_down(owner, f"The loss of {standby} would block the guest's output.")
+            consequence = f"The loss of {standby} would block the guest's output."
+            return GuestState.UNPROTECTED, _agent_down(self._state, self.record.owner, consequence)
         if replica and replica.state in _TAKING_OVER:
             return self._failing_over(f"{owner} is unreachable. Failing over to {standby}.")
         if alive := self._alive.get(self.record.owner):
             message = f"{owner} sends no report, but {alive}. The guest may be running there."
-            return GuestState.UNKNOWN, Problem("owner-partitioned", message, _agent_hint(owner))
+            return GuestState.UNKNOWN, Problem(
+                "owner-partitioned", message, _agent_hint(self._state, self.record.owner)
+            )
         state = GuestState.BLOCKED if self._has_heartbeats else GuestState.UNKNOWN
-        if standby and self._standby is None and self.record.standby in self._alive:
-            return state, _agent_down(standby, f"{owner} is unreachable, and {standby} may have a current replica.")
+        if self.record.standby and self._standby is None and self.record.standby in self._alive:
+            consequence = f"{owner} is unreachable, and {standby} may have a current replica."
+            return state, _agent_down(self._state, self.record.standby, consequence)
         return state, Problem(
             "owner-unreachable",
             f"{owner} is unreachable, and no reachable host has a current replica.",
@@ -590,8 +595,10 @@ class _GuestView:
         current = engine.state if engine and engine.term == self.record.term else None
         if current is EngineState.PROTECTED and replica and replica.state is ReplicaState.STANDBY:
             return self._replicating(owner)
-        if current is EngineState.PROTECTED and standby and self._standby is None:
-            return GuestState.UNPROTECTED, _agent_down(standby, "The guest would not fail over.")
+        if current is EngineState.PROTECTED and self.record.standby and self._standby is None:
+            return GuestState.UNPROTECTED, _agent_down(
+                self._state, self.record.standby, "The guest would not fail over."
+            )
         if current is EngineState.PEER_LOST or (engine is None and owner.output_blocked):
             message = f"Output is blocked: {standby or 'the standby'} does not acknowledge checkpoints."
             return GuestState.BLOCKED, self._obstacle(message, self.record.owner) or owner.problem or Problem(
@@ -673,7 +680,7 @@ class _GuestView:
         if obstacle := self._obstacle(message, host):
             return GuestState.BLOCKED, obstacle
         if host and host not in self._reports:
-            return GuestState.UNKNOWN, _agent_down(host_name(self._state, host), "The guest cannot resume without it.")
+            return GuestState.UNKNOWN, _agent_down(self._state, host, "The guest cannot resume without it.")
         return GuestState.SWITCHING, Problem(code, message)
 
     def _obstacle(self, situation: str, host: HostId | None) -> Problem | None:
@@ -691,9 +698,15 @@ class _GuestView:
         return None
 
 
-def _agent_down(host: str, consequence: str) -> Problem:
-    return Problem("agent-unreachable", f"The agent on {host} does not respond. {consequence}", _agent_hint(host))
+def _agent_down(state: ClusterState, host: HostId, consequence: str) -> Problem:
+    message = f"The agent on {host_name(state, host)} does not respond. {consequence}"
+    return Problem("agent-unreachable", message, _agent_hint(state, host))
 
 
-def _agent_hint(host: str) -> str:
-    return f"Check the network to {host}. If it works, run `systemctl restart checkpointd` there."
+def _agent_hint(state: ClusterState, host: HostId) -> str:
+    # A wrong MTU passes heartbeats and a plain ping, but no report. Without `-M do`, ping fills the frames of any MTU.
+    address = state.hosts[host].address if host in state.hosts else "ADDRESS"
+    return (
+        f"Check the network to {host_name(state, host)}, and its MTU with `ping -s 9000 {address}`. If both work, run "
+        "`systemctl restart checkpointd` there."
+    )

@@ -157,6 +157,14 @@ def test_owner_that_is_alive_by_one_path_is_not_down(path: str) -> None:
     assert "runbook owner-unreachable" not in text_of(summary)
 
 
+@pytest.mark.parametrize("path", ALIVE)
+def test_advice_for_a_live_host_without_a_report_tests_the_mtu_before_a_restart(path: str) -> None:
+    advice, restart, _ = " ".join(text_of(ALIVE[path]).split()).partition("systemctl restart")
+    assert restart
+    assert "MTU" in advice
+    assert f"`ping -s 9000 {A.address}`" in advice
+
+
 IDLE = HostReport(secondary_ready=True)
 WITHOUT_HEARTBEATS = {
     "isolated": summarize(STATE, {C.id: IDLE}, EtcdSummary(quorum=False)),
