@@ -37,6 +37,9 @@ DEAD_TIMEOUT: Final = 30
 # Bytes of zeros before and after the disk on its NBD device. The disk itself cannot be read there. The kernel, udev and
 # LVM probe the first and last few MiB of every block device, and would log I/O errors without these margins.
 MARGIN: Final = 16 << 20
+# KiB in one request. Backpressure admits at least one whole request per delay, so larger ones fill the ring sooner.
+# This is the default of Linux 6.1; that of 6.12 is ten times as large.
+REQUEST_KIB: Final = 128
 
 
 class NbdDevices(Protocol):
@@ -56,6 +59,10 @@ class NbdDevices(Protocol):
         """Give a connected device a new server. If the kernel has not yet noticed that the previous one is gone, it
         closes the socket without reporting an error.
         """
+        ...
+
+    def limit_requests(self, index: int) -> None:
+        """Limit a device's requests to REQUEST_KIB. The kernel waits for those in flight, so its server must run."""
         ...
 
     def disconnect(self, index: int) -> None:
@@ -115,6 +122,11 @@ class KernelNbd:
     def reconnect(self, index: int, server: socket.socket, name: str) -> None:
         with _NbdNetlink() as netlink:
             netlink.execute(netlink.family, 0, _command(_NBD_CMD_RECONFIGURE, index) + _served_at(server, name))
+
+    def limit_requests(self, index: int) -> None:
+        limit = Path(f"/sys/block/nbd{index}/queue/max_sectors_kb")
+        if int(limit.read_text(encoding="ascii")) > REQUEST_KIB:
+            limit.write_text(str(REQUEST_KIB), encoding="ascii")
 
     def disconnect(self, index: int) -> None:
         with _NbdNetlink() as netlink:

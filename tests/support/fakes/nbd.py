@@ -32,6 +32,7 @@ class Device:
         self.name = name
         self.size = size
         self.reconnects = 0
+        self.is_limited = False  # limit_requests() has completed
         self._changed = threading.Condition()
         self._sending = threading.Lock()
         self._handles = itertools.count(1)
@@ -166,6 +167,10 @@ class FakeKernel:
         assert self.devices[index].name == name
         self.devices[index].reconnect(server)
 
+    def _limit_requests(self, index: int) -> None:
+        if device := self.devices.get(index):
+            device.is_limited = True
+
     def _disconnect(self, index: int) -> None:
         self.devices.pop(index).disconnect()
 
@@ -190,6 +195,9 @@ class RemoteDevices:
 
     def reconnect(self, index: int, server: socket.socket, name: str) -> None:
         self.ask("reconnect", index, name, server=server)
+
+    def limit_requests(self, index: int) -> None:
+        self.ask("limit_requests", index)
 
     def disconnect(self, index: int) -> None:
         self.ask("disconnect", index)

@@ -95,6 +95,7 @@ REVIEWED = {
         "daemon.stop_markers": "unlink",
         "devices.block.capture.nbd_server": "O_RDWR replace write_bytes write_bytes" + 7 * " unlink",
         "devices.block.dm": "O_RDWR O_RDWR",
+        "devices.block.nbd_device": "write_text",
         "devices.block.tracking.change_log": "O_RDWR put remove unlink unlink",
         "devices.block.tracking.dm_era": "open",
         "devices.net.buffer": "unlink unlink",

@@ -327,13 +327,26 @@ class NbdServer:
             if poll.poll(READY_TIMEOUT * 1000):  # also if the server dies
                 parent.recv(1)  # closing a socket with unread data would fail the server's receive with ECONNRESET
             indices, ends = self._devices.find(self._prefix), []
+            new = [disk for disk in disks if disk not in indices]
             for disk, size in disks.items():
                 indices[disk], end = self._connect(disk, size, indices.get(disk))
                 ends.append(stack.enter_context(end))
             numbers = {disk: self._devices.number(indices[disk]) for disk in disks}
             self._write(_SERVER, codec.dumps(ServerRecord(process, numbers)))
-            with suppress(OSError):  # the server has died, and will be replaced
+            try:
                 socket.send_fds(parent, [b"\0"], [end.fileno() for end in ends])
+            except OSError:  # the server has died, and will be replaced
+                return
+        for disk in new:  # the others may have writes in flight, which can wait for replication
+            try:
+                self._devices.limit_requests(indices[disk])
+            except OSError as error:
+                log.warning(
+                    "Cannot limit the size of the requests for disk %s: %s. On a slow link, its write log fills "
+                    "sooner. Check that the primary's unit may write to that file.",
+                    disk,
+                    error,
+                )
 
     def _connect(self, disk: str, size: int, index: int | None) -> tuple[int, socket.socket]:
         """Connect the NBD device `index`, or a free one if None, to a new socket pair for a disk of `size` bytes.

@@ -198,7 +198,7 @@ def _block(root: Path, kernel: RemoteDevices) -> None:
     _replace(
         KernelNbd,
         _connect=lambda _, server, size, name, **__: kernel.connect(server, size, name),
-        **{name: getattr(kernel, name) for name in ("find", "reconnect", "disconnect", "number")},
+        **{name: getattr(kernel, name) for name in ("find", "reconnect", "limit_requests", "disconnect", "number")},
     )
 
 

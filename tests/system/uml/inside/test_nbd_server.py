@@ -13,6 +13,7 @@ import pytest
 
 from checkpointd.devices.block.capture.nbd_server import WriteLogClient
 from checkpointd.devices.block.nbd_device import MARGIN, KernelNbd
+from checkpointd.util.fs import open_fd
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.disk_load import Load, Replica
 from tests.support.rigs.xen_primary import PrimaryHost
@@ -49,6 +50,21 @@ def test_device_is_connected_until_removal(host: PrimaryHost, client: WriteLogCl
         os.pread(device.fileno(), 512, MARGIN)
     host.nbd.remove()
     until(lambda: not Path(f"/sys/block/nbd{index}/pid").exists(), "a free device")
+
+
+def test_requests_are_limited_whatever_the_kernels_default(host: PrimaryHost) -> None:
+    limits = list(Path("/sys/block").glob("nbd*/queue/max_sectors_kb"))
+    for limit in limits:
+        limit.write_text("1280")  # as in Linux 6.12
+    with WriteLogClient(host.nbd, DISKS) as client:
+        assert client.wait_for_server(TIMEOUT)
+        until(lambda: [int(limit.read_text()) for limit in limits].count(128) == len(DISKS), "the limits")
+        index = KernelNbd().find(f"checkpointd {UUID} ")["xvda"]
+        statistics = Path(f"/sys/block/nbd{index}/stat")
+        before = int(statistics.read_text().split()[4])  # completed writes
+        with open_fd(f"/dev/nbd{index}", os.O_RDWR | os.O_DIRECT) as device, mmap.mmap(-1, 4 << 20) as data:
+            assert os.pwrite(device, data, MARGIN) == 4 << 20
+        assert int(statistics.read_text().split()[4]) - before >= (4 << 20) // (128 << 10)
 
 
 def test_server_killed_or_stopped_is_replaced_without_io_error(host: PrimaryHost, client: WriteLogClient) -> None:

@@ -196,6 +196,11 @@ def test_server_killed_or_stopped_is_replaced_without_losing_writes(host: HostWi
     assert replica.content == load.content
 
 
+def test_requests_of_each_device_are_limited(host: HostWithDisks) -> None:
+    host.start_engine()
+    until(lambda: [each.is_limited for each in host.kernel.devices.values()] == [True] * len(DISKS), "the limits")
+
+
 def test_supervisor_and_server_killed_with_engine_running_are_replaced(host: HostWithDisks) -> None:
     client = host.start_engine()
     closed, load = client.write_log.close_epoch(), host.load()
@@ -377,6 +382,9 @@ def test_devices_are_connected_only_after_server_is_ready(monkeypatch: pytest.Mo
 
         def number(self, _: int) -> tuple[int, int]:
             return 43, 0
+
+        def limit_requests(self, _: int) -> None:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))  # which must not fail the start
 
     request_ends: list[socket.socket] = []
     monkeypatch.setattr(nbd_server, "fork_server", fork)
