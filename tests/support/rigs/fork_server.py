@@ -102,14 +102,38 @@ def forking(constants: Mapping[str, float] = {}, setup: Sequence[Callable[[], No
     `constants`: other values for the product's constants, by qualified name. `setup`: module-level functions that the
     server calls once.
     """
+    with _server((), constants, setup) as server, _redirected_to(server):
+        yield
+
+
+@contextmanager
+def forking_from(tree: Path) -> Iterator[None]:
+    """Also run the server of another source tree, for the processes whose PYTHONPATH is that tree."""
+    variable, default = f"PYTHONPATH={tree}", subprocess._fork_exec  # type: ignore[attr-defined]
+    with _server((variable,), {}, ()) as server:
+        other = partial(_fork_exec, server, os.getpid())
+
+        def fork_exec(*arguments: Any) -> int:
+            environment = _Call(*arguments[: len(_Call._fields)]).env or []
+            return int((other if os.fsencode(variable) in environment else default)(*arguments))
+
+        with patch("subprocess._fork_exec", fork_exec):
+            yield
+
+
+@contextmanager
+def _server(
+    variables: Sequence[str], constants: Mapping[str, float], setup: Sequence[Callable[[], None]]
+) -> Iterator[socket.socket]:
+    """Start a server, and yield the connection to it. `variables`: NAME=VALUE, added to its environment."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
         names = (f"{function.__module__}:{function.__name__}" for function in setup)
         command = module_command(__name__, str(theirs.fileno()), json.dumps(constants), *names)
-        server = subprocess.Popen(("env", *command), stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
+        server = subprocess.Popen(("env", *variables, *command), stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
     try:
-        with ours, _redirected_to(ours):
-            yield
+        with ours:
+            yield ours
     finally:
         server.kill()
         server.wait()

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import json
+import zlib
+from functools import partial
 from pathlib import Path
 
+from checkpointd.devices.block.statx import file_id
 from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.util import atomic, codec
 from tests.support.harness.files import find_files
 
 
@@ -18,8 +22,16 @@ def move_to_earlier_boot(directory: Path, *, sampled: bool = True) -> None:
     """Give the change logs below a directory another boot ID, so that the kernel shows no later write to their volumes.
     `sampled`: False is the same as if the guest had overwritten each sample.
     """
-    for log in change_logs(directory):
-        record = log.load()
-        assert record
-        stamp = record.stamp._replace(boot="an earlier boot")
-        log._store(replace(record, stamp=stamp, samples=record.samples if sampled else ()))
+    for path in find_files(directory, "*.changes"):
+        stored = json.loads(
+            path.read_bytes().rpartition(b"\n")[0]
+        )  # not decoded, so that it keeps its release's layout
+        stored["record"]["stamp"]["boot"] = "an earlier boot"
+        if not sampled:
+            stored["record"]["samples"] = []
+        atomic.put(path.parent, path.name, partial(_content, stored))
+
+
+def _content(stored: dict[str, object], fd: int) -> bytes:
+    body = codec.dumps(stored | {"file": file_id(fd)})
+    return b"%s\n%08x" % (body, zlib.crc32(body))
