@@ -51,7 +51,7 @@ from checkpointd.util.problem import Problem
 OVERRIDE_TERM_STEP: Final = 2
 _OVERRIDE: Final = "forced-"  # the prefix of a generation that was begun without the other host's consent
 _BOOT_FROM_DISKS: Final = re.compile(r".*@(?P<term>\d+)\.(?P<epoch>\d+)", re.ASCII)  # see boots_from_disks()
-_NO_GENERATION: Final = "unknown"  # of a removed disk of which no volume is known to be the newest
+NO_GENERATION: Final = "unknown"  # of a removed disk of which no volume is known to be the newest
 
 
 def origin_of(generations: tuple[str, ...]) -> str | None:
@@ -852,7 +852,7 @@ class Ownership:
         removed = dict(self.removed_disks)
         for each in self.volumes:
             if each.identity == identity and each.disk and (each.content in TRACKED or each.disk not in removed):
-                removed[each.disk] = _NO_GENERATION
+                removed[each.disk] = NO_GENERATION
         rest = tuple(each for each in self.volumes if each.identity != identity)
         was_used = any(each.identity == identity and each.content in TRACKED for each in self.volumes)
         return replace(self, volumes=rest, removed_disks=removed, up_to_date=self.up_to_date and not was_used)
@@ -869,7 +869,7 @@ class Ownership:
         if volume.content not in TRACKED or (others and self.copy is Copy.CURRENT):
             return record
         return replace(
-            record.restored(), removed_disks={**record.removed_disks, **dict.fromkeys(others, _NO_GENERATION)}
+            record.restored(), removed_disks={**record.removed_disks, **dict.fromkeys(others, NO_GENERATION)}
         )
 
     def restored(self) -> Ownership:
@@ -909,7 +909,7 @@ class Ownership:
         identities = {each.identity for each in result}
         lost = {each.disk for each in self.volumes if each.content in TRACKED and each.identity not in identities}
         lost -= {each.disk for each in result if each.content in TRACKED}
-        removed = {**self.removed_disks, **dict.fromkeys(sorted(lost), _NO_GENERATION)}
+        removed = {**self.removed_disks, **dict.fromkeys(sorted(lost), NO_GENERATION)}
         return replace(self, volumes=result, removed_disks=removed)
 
     def _with_removed(self, known: Mapping[str, str]) -> Ownership:
@@ -918,7 +918,7 @@ class Ownership:
         Any other disk that the guest no longer uses, but that still has a volume here, is added without a generation.
         """
         left = (each.disk for each in self.volumes if each.disk_id and each.content not in TRACKED)
-        return replace(self, removed_disks={**dict.fromkeys(left, _NO_GENERATION), **known})
+        return replace(self, removed_disks={**dict.fromkeys(left, NO_GENERATION), **known})
 
     def _next_generation(self, *, inherit: bool, override: bool = False, suffix: str = "") -> Ownership:
         new = (_OVERRIDE if override else "") + secrets.token_hex(8) + suffix

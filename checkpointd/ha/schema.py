@@ -21,11 +21,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import Annotated, TypeAlias
 
+from checkpointd.ha import earlier_layouts
 from checkpointd.ha.fingerprint import Fingerprint
 from checkpointd.ha.term import HostId, TermRecord, host_id
 from checkpointd.util import state_file
-from checkpointd.util.codec import serializable
+from checkpointd.util.codec import EncodedAs, serializable
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
 
@@ -95,6 +97,12 @@ class Shutdown(StrEnum):
     RESTART = "restart"  # cleanly, and then boot the guest
 
 
+_StoredShutdown: TypeAlias = Annotated[Shutdown, EncodedAs(str, str, lambda it: Shutdown(earlier_layouts.shutdown(it)))]
+_StoredOptions: TypeAlias = Annotated[
+    Mapping[str, str], EncodedAs(Mapping[str, str], dict, earlier_layouts.guest_options)
+]
+
+
 @dataclass(frozen=True, slots=True)
 class Change:
     """The definition for a guest's next boot, from `checkpointd configure`."""
@@ -110,7 +118,7 @@ class GuestSpec:
 
     info: DomainInfo  # of its last known domain: enough to boot it, and to create its volumes
     desired: Desired = Desired.RUNNING
-    options: Mapping[str, str] = field(default_factory=dict)  # of its primary, such as {"interval": "50ms"}
+    options: _StoredOptions = field(default_factory=dict)  # of its primary, such as {"interval": "50ms"}
     preferred_standby: HostId | None = None  # `protect --standby`
     # A switchover to this host was requested. The owner clears the field once the switchover has completed or failed.
     move_to: HostId | None = None
@@ -124,7 +132,7 @@ class GuestSpec:
     # so no write that the owner has decided before it can be applied after it.
     starts_requested: int = 0
     starts_handled: int = 0
-    shutdown: Shutdown | None = None  # the owner clears this and `change` once they have completed or failed
+    shutdown: _StoredShutdown | None = None  # the owner clears this and `change` once they have completed or failed
     change: Change | None = None
     failure: Problem | None = None  # why the last of those requests has failed
     next_standby: HostId | None = None  # preferred after the next boot; `configure` has prepared its volumes

@@ -25,6 +25,7 @@ from typing import Final
 
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.statx import file_id
+from checkpointd.ha import earlier_layouts
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.util import codec, state_file
 from checkpointd.util.atomic import REAL, FileSystem, fsync_directory, make_directory, put
@@ -349,7 +350,7 @@ def _decode(data: bytes, path: Path) -> _RecordFile:
     body, _, checksum = data.partition(b"\n")
     if checksum != hashlib.sha256(body).hexdigest().encode() + b"\n":
         raise ValueError("wrong checksum")
-    stored = state_file.loads(_RecordFile, body, path)
+    stored = state_file.loads(_RecordFile, body, path, convert=earlier_layouts.ownership)
     if stored.record.uuid != path.stem:
         raise ValueError(f"it is the record of {stored.record.uuid}")
     return stored

@@ -2,15 +2,18 @@
 
 Each file begins with `{"state_version":N`. That prefix is the same in all releases, and is checked before anything
 else, even a checksum. Otherwise a newer file would appear damaged, and damaged files get replaced.
+
+Before release 0.3.0, version 1 had three *earlier layouts*. The modules named earlier_layouts.py convert them as they
+are read, and give each missing field the value that claims the least. The next write stores today's layout.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from checkpointd import __version__
 from checkpointd.util import codec
@@ -40,10 +43,18 @@ def dumps(value: object) -> bytes:
     return codec.dumps({_MEMBER: VERSION, **codec.encode(value)})
 
 
-def loads(cls: type[T], data: bytes, source: Path | str, *, lenient: bool = False) -> T:
+def loads(
+    cls: type[T],
+    data: bytes,
+    source: Path | str,
+    *,
+    lenient: bool = False,
+    convert: Callable[[dict[str, Any]], object] | None = None,
+) -> T:
     """Decode the content of a state file as `cls`.
 
-    `source` names it in errors. Raises NewerStateError and CodecError.
+    `source` names it in errors. `convert` gets the members of a file that does not have today's layout, may change
+    them, and returns them in that layout. Raises NewerStateError and CodecError.
     """
     check(data, source)
     members = codec.decode(dict[str, object], codec.parse(data))
@@ -52,7 +63,13 @@ def loads(cls: type[T], data: bytes, source: Path | str, *, lenient: bool = Fals
         raise NewerStateError(source, version)
     if version != VERSION:
         raise codec.CodecError(f"is not {VERSION}", _MEMBER)
-    return codec.decode(cls, members, lenient=lenient)
+    try:
+        return codec.decode(cls, members, lenient=lenient)
+    except codec.CodecError:
+        if convert:
+            with suppress(AttributeError, LookupError, TypeError, ValueError):  # it has no earlier layout either
+                return codec.decode(cls, convert(members))
+        raise
 
 
 def check(data: bytes, source: Path | str) -> None:

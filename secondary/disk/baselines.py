@@ -43,6 +43,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
     after_error,
 )
 from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.secondary.disk import earlier_layouts
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.inheritance import Inheritance
 from checkpointd.secondary.disk.store import DiskStore
@@ -347,7 +348,7 @@ class Baselines:
             return MODIFIED
         if journal is not None and journal.state is DiskState.INCONSISTENT and journal.undo is UndoState.NONE:
             return INTACT  # an incomplete first sync has acknowledged nothing, and never boots
-        if self._log(disk).is_modified(volume):
+        if self._log(disk).is_modified(volume) or earlier_layouts.is_modified(self._journal, volume):
             return MODIFIED
         if journal is None or journal.state is DiskState.UNKNOWN:
             return NO_EVIDENCE
@@ -374,7 +375,9 @@ class Baselines:
         missing, is damaged, or belongs to another journal. Raises NewerStateError and OSError.
         """
         with suppress(FileNotFoundError, codec.CodecError):
-            stored = state_file.loads(_SessionsFile, self._path.read_bytes(), self._path)
+            stored = state_file.loads(
+                _SessionsFile, self._path.read_bytes(), self._path, convert=earlier_layouts.sessions
+            )
             if stored.store == store.name:
                 return stored
         return _SessionsFile(store.name, [])

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from checkpointd.devices.block.journal_superblock import BLOCK, EpochId
 from checkpointd.devices.block.write_set import ENTRY, RUN, Extent, WriteSet
 from checkpointd.native.digest import DIGEST_SIZE, SEED_SIZE, DigestKey
+from checkpointd.secondary.disk.earlier_layouts import UnchainedHead
 from checkpointd.wire.frames import BytesLike
 
 LINK_SIZE: Final = 16  # bytes; too many for a guest to guess
@@ -55,11 +56,12 @@ class Batch:
     spooled: SpoolRange = NO_SPOOL  # further writes, which precede `writes`
     link: bytes = NO_LINK  # in the journal: the start of its predecessor's `seed`
     seed: bytes = field(default_factory=partial(os.urandom, SEED_SIZE))
+    head_size: int = _HEAD.size  # bytes; larger if it was read in an earlier layout
 
     @property
     def length(self) -> int:
         """The batch's size on disk in bytes, including its header, padding and digest."""
-        return batch_bytes(self.writes.count, self.writes.size)
+        return batch_bytes(self.writes.count, self.writes.size + self.head_size - _HEAD.size)
 
     def render(self, disks: Iterable[str]) -> Iterator[bytes]:
         """Yield the batch as consecutive block-aligned chunks. `disks` names all disks of the guest."""
@@ -76,19 +78,23 @@ class Batch:
     @classmethod
     def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
         """Decode a batch that render() has produced for the same `disks`. Return None if it is torn."""
-        _, number, term, epoch, time, *spooled, count, _, seed, link = _HEAD.unpack_from(content)
+        earlier = UnchainedHead.parse(content)
+        head_size, fields = earlier[:2] if earlier else (_HEAD.size, _HEAD.unpack_from(content)[1:])
+        number, term, epoch, time, *spooled, count, _, seed, link = fields
         if not is_intact(content, seed):
             return None
         names = sorted(disks)
         writes = WriteSet()
-        at = _HEAD.size + count * ENTRY.size
-        for place, has_data, start, end in ENTRY.iter_unpack(memoryview(content)[_HEAD.size : at]):
+        at = head_size + count * ENTRY.size
+        for place, has_data, start, end in ENTRY.iter_unpack(memoryview(content)[head_size:at]):
             data = None
             if has_data:
                 data = content[at : at + end - start]
                 at += end - start
             writes.add(names[place], Extent(start, end, data))
-        return cls(number, EpochId(term, epoch), writes, time, SpoolRange(*spooled), link=link, seed=seed)
+        return cls(
+            number, EpochId(term, epoch), writes, time, SpoolRange(*spooled), link=link, seed=seed, head_size=head_size
+        )
 
 
 def batch_bytes(count: int, size: int) -> int:
@@ -106,7 +112,11 @@ def length_of(block: bytes, limit: int, link: bytes = NO_LINK) -> int:
     the batch exceeds `limit` bytes, or its header does not name `link`, the random seed of its predecessor.
     """
     magic, *_, length, _, found = _HEAD.unpack_from(block)
-    return length if (magic, found) == (_MAGIC, link) and BLOCK <= length <= limit and length % BLOCK == 0 else 0
+    is_next = (magic, found) == (_MAGIC, link)
+    if earlier := UnchainedHead.parse(block):
+        *_, length, _, found = earlier.fields
+        is_next = link in (found, NO_LINK)
+    return length if is_next and BLOCK <= length <= limit and length % BLOCK == 0 else 0
 
 
 def is_intact(batch: bytes, seed: bytes) -> bool:

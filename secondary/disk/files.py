@@ -31,6 +31,7 @@ from checkpointd.devices.block.volume import loop_of
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.native.extents import Runs
 from checkpointd.native.library import PAGE_SIZE, address_of
+from checkpointd.secondary.disk.earlier_layouts import rename_spool_file
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import punch_hole
@@ -385,6 +386,8 @@ class SpoolFile(_GrowingFile):
     headroom = 192 << 20  # for the undo and overlay logs of all guests; a spill file leaves as much
 
     def __init__(self, journal: Path, calls: PendingCalls | None = None) -> None:
+        with suppress(OSError):  # the records then count as damaged
+            rename_spool_file(journal.with_suffix(f".{self.kind}"))
         super().__init__(journal, sys.maxsize, calls)
 
     def punch_hole(self, offset: int, length: int) -> None:

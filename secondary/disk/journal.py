@@ -15,6 +15,7 @@ of the file system's metadata.
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.devices.block.journal_superblock import AREAS, BLOCK, SLOTS, DiskState, Position, Superblock
 from checkpointd.secondary.disk.batch import LINK_SIZE, Batch, length_of
+from checkpointd.secondary.disk.earlier_layouts import UnchainedHead
 from checkpointd.secondary.disk.errors import errors_of
 
 if TYPE_CHECKING:
@@ -55,6 +57,8 @@ class Journal:
         self._slot = slots.index(self.superblock)
         self._mark, self._flush = mark, flush
         self._append_failed = False  # a batch at `head` may be valid, so the next one must replace it
+        if self.superblock and self.superblock.state is DiskState.CONSISTENT and not self.superblock.replay.link:
+            self.superblock = self._chained(self.superblock)
 
     def read_batches(self) -> list[tuple[Position, Batch]]:
         """Return the batches to replay, oldest first. Call this once, before anything is written."""
@@ -112,6 +116,20 @@ class Journal:
     @property
     def _other_area(self) -> Position:
         return Position(1 - self.head.area, 0, self.head.link)
+
+    def _chained(self, superblock: Superblock) -> Superblock:
+        """Complete the superblock of a journal in an earlier layout: name the batch to replay, and take its samples."""
+        start = Position(0, 0, hashlib.sha256(superblock.store.encode()).digest()[:LINK_SIZE])  # of the first new batch
+        chained, newest = replace(superblock, replay=start), superblock.number
+        for area in range(2):
+            with errors_of(self.file):
+                head = UnchainedHead.parse(self.file.read(self.offset_of(Position(area)), BLOCK))
+            if head and (entry := self._read(Position(area, 0, head.link), superblock.disks)):
+                position, batch = entry
+                if batch.number > newest:
+                    samples, newest = head.packed_samples(len(superblock.disks)), batch.number
+                    chained = replace(superblock, samples=samples, replay=position, last_batch=newest)
+        return chained
 
     def _read(self, position: Position, disks: Iterable[str]) -> tuple[Position, Batch] | None:
         at, rest = self.offset_of(position), self.area - position.offset

@@ -13,6 +13,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeAlias
 
+from checkpointd.devices.block import earlier_layouts
 from checkpointd.util import codec, state_file
 from checkpointd.util.high_water import HighWaterMark
 
@@ -102,7 +103,7 @@ class Superblock:
         body, _, check = block.partition(b"\n")
         if check.rstrip(b"\0") != hashlib.sha256(body).hexdigest().encode() + b"\n":
             return None
-        return state_file.loads(cls, body, journal)
+        return state_file.loads(cls, body, journal, convert=earlier_layouts.superblock)
 
 
 def journal_of(state_dir: Path, uuid: str) -> Path:

@@ -64,7 +64,7 @@ MEMBERSHIP = Membership(
     fingerprint=_MACHINE,
 )
 _PEERS = (PeerBitmap("b" * 16, (SyncPoints("b" * 32, 1, 9),), b"compressed", "b" * 32, 2),)
-_CHANGES = change_log.ChangeRecord(
+CHANGES = change_log.ChangeRecord(
     "/dev/vg/web",
     "volume",
     _STAMP,
@@ -76,7 +76,7 @@ _CHANGES = change_log.ChangeRecord(
     peers=_PEERS,
     crash_peer="c" * 16,
 )
-_SESSIONS = baselines._SessionsFile(
+SESSIONS = baselines._SessionsFile(
     "store",
     [baselines.SessionRange(_SESSION, 3, 1)],
     baselines._Merge(_EPOCH, 71, {"xvda": b"\1\0"}),
@@ -84,8 +84,8 @@ _SESSIONS = baselines._SessionsFile(
 )
 # The type and the value of the other files' JSON.
 DOCUMENTS: dict[str, tuple[type[object], object]] = {
-    "changes": (change_log._RecordFile, change_log._RecordFile(_CHANGES, FILE_ID)),
-    "sessions": (baselines._SessionsFile, _SESSIONS),
+    "changes": (change_log._RecordFile, change_log._RecordFile(CHANGES, FILE_ID)),
+    "sessions": (baselines._SessionsFile, SESSIONS),
     "event-hook": (dict[str, bytes], {"history.jsonl": b"line"}),
     "drill": (DrillResult, DrillResult(outcome=DrillOutcome.FAILED, time=1.5, duration_ns=9, problem=_PROBLEM)),
 }

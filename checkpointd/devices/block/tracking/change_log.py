@@ -33,7 +33,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.statx import file_id
 from checkpointd.devices.block.tracking import baseline as bitmaps
-from checkpointd.devices.block.tracking import era_map, peer_bitmaps, write_evidence
+from checkpointd.devices.block.tracking import earlier_layouts, era_map, peer_bitmaps, write_evidence
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.peer_bitmaps import FORMER_OWNER, SESSIONS_MAX, PeerBitmap, peer_of
@@ -559,7 +559,7 @@ class ChangeLog:
         body, _, crc = data.rpartition(b"\n")
         if crc != b"%08x" % zlib.crc32(body):
             raise ValueError("the record has a wrong checksum")
-        stored = state_file.loads(_RecordFile, body, self._path)
+        stored = state_file.loads(_RecordFile, body, self._path, convert=earlier_layouts.change_log)
         record = stored.record
         if stored.file != this_file and not allow_copy:
             raise ValueError("the record was copied, or restored from a backup")
