@@ -1,7 +1,8 @@
 """Compares a guest's stored configuration (`xl list -l`) with a parsed file (`xl -N create`). Pure.
 
-Both are libxl's JSON. libxl stores the configuration as xl has parsed it, without its defaults. It adds only a few
-values, in libxl__update_domain_configuration() and libxl_retrieve_domain_configuration().
+Both are libxl's JSON. libxl stores the configuration that xl passes to it, and adds a few values, in
+libxl__update_domain_configuration() and libxl_retrieve_domain_configuration(). If dom0 is autoballooned, xl first fills
+in all defaults, by libxl_domain_need_memory(). The guest keeps those through reboots, migrations and `xl save`.
 """
 
 from __future__ import annotations
@@ -12,11 +13,35 @@ from typing import Any, Final
 
 from checkpointd.daemon.units import format_size
 
-# What libxl or xl adds. Such a setting is compared only if the file has it.
+# What libxl or xl adds, with a value that depends on the host or the guest. It is compared only if the file has it.
 _ADDED: Final = frozenset(
     {"video_memkb", "shadow_memkb", "iommu_memkb", "sched_params", "xenstore_quota", "msr_relaxed", "pirq", "nictype"}
     | {"devid", "vkbs", "colo_restore_enable"}
+    | {"ssidref", "poolid", "max_grant_version", "device_model_version", "pvshim_path"}
 )
+# The constant defaults of libxl__domain_config_setdefault() in Xen 4.17 to 4.20. An absent setting equals its default.
+_DEFAULTS: Final = {
+    **dict.fromkeys(("hap", "oos", "numa_placement", "acpi", "acpi_s3", "acpi_s4", "apic", "pae", "nx"), "True"),
+    **dict.fromkeys(("hpet", "vpt_align", "vkb_device", "xen_platform_pci"), "True"),
+    **dict.fromkeys(("vnc enable", "vnc findunused", "spice agent_mouse"), "True"),
+    **dict.fromkeys(("driver_domain", "xend_suspend_evtchn_compat", "localtime", "disable_migrate", "vpmu"), "False"),
+    **dict.fromkeys(("device_model_stubdomain", "dm_restrict", "bootloader_restrict", "e820_host", "pvshim"), "False"),
+    **dict.fromkeys(("nested_hvm", "altp2m", "acpi_laptop_slate", "viridian", "usb", "nographic"), "False"),
+    **dict.fromkeys(("gfx_passthru", "sdl enable", "sdl opengl", "spice enable", "spice vdagent"), "False"),
+    **dict.fromkeys(("spice disable_ticketing", "spice clipboard_sharing"), "False"),
+    "passthrough": "disabled",
+    "max_vcpus": 1,
+    "blkdev_start": "xvda",
+    "event_channels": 1023,
+    "timer_mode": "no_delay_for_missed_ticks",
+    "pvshim_cmdline": "pv-shim console=xen,pv",
+    "bios": "seabios",
+    "boot": "cda",
+    "vga kind": "cirrus",
+    "vnc listen": "127.0.0.1",
+    "rdm policy": "relaxed",
+    "rdm_mem_boundary_memkb": 2 << 20,
+}
 # The identity, what is compared separately, and a value that xl draws at random for each parse.
 _IGNORED: Final = frozenset({"domid", "name", "max_memkb", "target_memkb", "avail_vcpus", "ms_vm_genid"})
 _SECTIONS: Final = ("c_info", "b_info", "type.hvm", "type.pvh", "type.pv", "arch_x86")  # xl.cfg(5) has no such prefixes
@@ -60,7 +85,8 @@ def _normalized(text: str) -> dict[str, Any]:
 def _compare(prefix: str, old: dict[str, Any], new: dict[str, Any], *, only_new: bool = False) -> Iterator[str]:
     for key in {**old, **new}:
         before, after, is_added = old.get(key), new.get(key), only_new or key in _ADDED
-        if key in _IGNORED or before == after or not (before or after) or (is_added and after is None):
+        default = _DEFAULTS.get(prefix + key)
+        if key in _IGNORED or (before or default) == (after or default) or (is_added and after is None):
             continue
         if key in ("vfbs", "vkbs"):
             before, after = ({str(n): each for n, each in enumerate(devices or ())} for devices in (before, after))

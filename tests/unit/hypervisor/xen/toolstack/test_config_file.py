@@ -1,4 +1,8 @@
-"""New definitions of a Xen guest. xl_listings.jsonl has files, with their `xl -N create` and `xl list -l` on 4.17."""
+"""New definitions of a Xen guest.
+
+xl_listings.jsonl has files, with their `xl -N create` and `xl list -l` on 4.17. xl_defaults.jsonl has what
+libxl_domain_need_memory() of 4.17 made of the former, with a stub for the hypervisor.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ from checkpointd.util.errors import CheckpointdError
 from tests.support import ROOT
 
 PVH, HVM = map(json.loads, (ROOT / "tests/support/data/xl_listings.jsonl").read_text().splitlines())
+COMPLETED = [*map(json.loads, (ROOT / "tests/support/data/xl_defaults.jsonl").read_text().splitlines())]
 UUID, MAC = PVH["listed"]["c_info"]["uuid"], PVH["listed"]["nics"][0]["mac"]
 
 
@@ -72,6 +77,19 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Owner:
 @pytest.mark.parametrize("recorded", [PVH, HVM])
 def test_unedited_file_does_not_differ_from_its_domain(recorded: dict[str, Any]) -> None:
     assert config_diff.differences(json.dumps(recorded["listed"]), json.dumps(recorded["parsed"])) == ()
+
+
+@pytest.mark.parametrize("recorded", COMPLETED)
+def test_unedited_file_does_not_differ_from_a_domain_created_with_autoballooning(recorded: dict[str, Any]) -> None:
+    assert config_diff.differences(json.dumps(recorded["completed"]), json.dumps(recorded["parsed"])) == ()
+
+
+@pytest.mark.parametrize("state", ["parsed", "completed"])
+def test_settings_other_than_the_default_differ_in_both_directions(state: str) -> None:
+    plain, changed = COMPLETED[-2:]
+    for guest, file in ((plain, changed), (changed, plain)):
+        found = config_diff.differences(json.dumps(guest[state]), json.dumps(file["parsed"]))
+        assert {"vnc enable", "sdl enable", "spice enable", "boot", "hpet"} <= {each.split(":")[0] for each in found}
 
 
 def test_changed_password_is_not_shown() -> None:
