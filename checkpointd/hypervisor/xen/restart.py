@@ -244,7 +244,9 @@ def store(info: DomainInfo, planned: Conversion) -> str:
         return next(each for each in names if not os.path.lexists(each))
 
     def content(fd: int) -> bytes:
-        os.fchmod(fd, path.stat().st_mode)
+        former = path.stat()
+        os.fchown(fd, former.st_uid, former.st_gid)
+        os.fchmod(fd, former.st_mode)
         return planned.text.encode(errors="surrogateescape")
 
     path, backup = Path(planned.file).resolve(), ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Callable
 from dataclasses import replace
@@ -164,6 +165,15 @@ def test_comment_in_another_encoding_is_kept(xen: Path) -> None:
     planned = plan(guest := running())
     restart.store(guest, codec.decode(Conversion, json.loads(codec.dumps(planned))))
     assert (file.read_bytes().startswith(comment), UUID.encode() in file.read_bytes()) == (True, True)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_rewritten_file_keeps_its_owner_and_mode(xen: Path) -> None:
+    (file := xen / "web.cfg").write_text(WEB)
+    os.chown(file, 1000, 50)
+    file.chmod(0o660)
+    restart.store(guest := running(), plan(guest))
+    assert (file.stat().st_uid, file.stat().st_gid, file.stat().st_mode & 0o777) == (1000, 50, 0o660)
 
 
 @pytest.mark.parametrize("order", ["d", "n"])
