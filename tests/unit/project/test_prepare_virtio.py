@@ -369,6 +369,28 @@ def test_other_uses_are_listed_and_not_refused(create: Create) -> None:
     assert {*listed(output)} == {*(f"{name}:1" for name in uses), "etc/munin/plugins/smart_xvda", "etc/linked.conf:1"}
 
 
+def test_enabled_unit_of_a_package_is_listed(create: Create) -> None:
+    link = "etc/systemd/system/multi-user.target.wants/agent.service"
+    files: Files = {"lib/agent.service": "ExecStart=xenstore-read name\n", link: "-> ../../../../lib/agent.service"}
+    assert f"{link}:1" in listed(create(INSTALLER | files).prepare())
+
+
+def test_settings_that_disable_the_power_button_are_listed_and_not_copied_from_the_host(create: Create) -> None:
+    uses: Files = {
+        "etc/systemd/logind.conf": "HandlePowerKey=ignore\n",
+        "etc/default/grub.d/old.cfg": "GRUB_CMDLINE_LINUX_DEFAULT='quiet acpi=off'\n",
+    }
+    others: Files = {
+        "etc/systemd/logind.conf.d/key.conf": "HandlePowerKey = poweroff\nHandlePowerKeyLongPress=ignore\n",
+        "proc/cmdline": "root=/dev/xvda1 acpi=off noapic nolapic audit=1\n",
+    }
+    guest = create(HOST_KERNEL | uses | others)
+    assert {*listed(guest.prepare())} == {"etc/fstab:3", *(f"{name}:1" for name in uses)}
+    (guest.root / "etc/default/grub.d/old.cfg").unlink()
+    guest.prepare()
+    assert guest.kernel_parameters() == ["root=UUID=r", "ro", "$virtio", "audit=1"]
+
+
 def test_names_that_stay_valid_are_not_listed(create: Create) -> None:
     files: Files = {
         "etc/fstab": "/dev/mapper/xvda5_crypt / ext4 defaults 0 1 # was /dev/xvdb1\n/dev/hdd/srv /srv ext4 rw 0 2\n",
