@@ -10,6 +10,7 @@ from tests.support.lab.paths import GUEST_NET
 DISK = "xvda"
 ADDRESS = f"{GUEST_NET}.2"  # of a guest with a NIC; it echoes UDP on ECHO_PORT
 ECHO_PORT = 7
+VLAN, VLAN_NET = 100, "10.78.0"  # a guest in that VLAN has the address .2
 SERVICE_PORT = 7777  # TCP
 MAC = "00:16:3e:00:00:02"
 STORAGE_PATHS = "/root /dev/nvme0n1"  # the guests' kernels and volumes, and database.DRIVE
@@ -32,6 +33,16 @@ _TICK = re.compile(
     r" mem_kb (?P<mem_kb>\d+) churn (?P<churn>\d+) echo (?P<echo>\d+) disk (?P<disk>\d+)\s*$",
     re.MULTILINE,
 )
+
+
+def join_vlan(device: str, number: int) -> str:
+    """Return the commands that add the interface `tagged` to `device`, with this address number in VLAN."""
+    link = f"ip link add link {device} name tagged up type vlan id {VLAN}"
+    return f"test -e /sys/class/net/tagged || {{ {link}; ip address add {VLAN_NET}.{number}/24 dev tagged; }}"
+
+
+# Succeeds in the dom0 of a guest that is reachable in VLAN.
+PING_IN_VLAN = f"{join_vlan('guests', 1)}; ping -c 1 -w 60 {VLAN_NET}.2"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +81,7 @@ class Guest:
     native_tsc: bool = True  # see TSC; otherwise Xen's default
     network: bool = False
     service: bool = False  # with a network: serves a counter and sends beacons (serve.c)
+    vlan: bool = False  # with a network, and without PV drivers: it also has an interface in VLAN
     disk: bool = False
     persistent_grants: bool = False  # of the disk; a guest with them cannot be protected
     store: bool = False  # a replicated disk, which the guest writes to and checks (store.c)
@@ -108,6 +120,8 @@ class Guest:
         line += f" quiet rdinit=/init pages={self.pages} rate={self.rate}"
         if self.network:
             line += f" address={ADDRESS}/24 echo={ECHO_PORT}"
+        if self.vlan:
+            line += f" vlan={VLAN}:{VLAN_NET}.2/24"
         if self.service:
             line += f" serve={SERVICE_PORT}"
         if self.disk:

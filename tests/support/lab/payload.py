@@ -21,7 +21,7 @@ SOURCES = (
     *("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"),
     *("checkpointd", "primary", "secondary", "docs/reference/runbook.md"),
 )
-MODULES = ("xen-netfront", "xen-blkfront", "8139cp", "ata_piix", *VIRTIO_MODULES)
+MODULES = ("xen-netfront", "xen-blkfront", "8139cp", "ata_piix", "8021q", *VIRTIO_MODULES)
 PACKAGES = "lib/python3*/site-packages"  # of VENV
 DISK_BLOCKS = 2048  # of 4 KiB: 8 MiB, too much to stay in the guest's page cache
 

@@ -5,6 +5,7 @@ These steps follow docs/guide/cluster.md#upgrade-checkpointd.
 
 from __future__ import annotations
 
+from tests.support.lab.guests import join_vlan
 from tests.support.tour import package
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel, until
@@ -48,7 +49,7 @@ def upgrade_host(site: Site, host: Host) -> None:
 @step(after=released_protect)
 def upgrade(site: Site) -> None:
     """Both hosts are upgraded in turn. The guest keeps its connection, its VLAN and its cache mode."""
-    site.guest(virtio.add_vlan("enX0", 2))
+    site.guest(join_vlan("enX0", 2))
     upgrade_host(site, site.b)
     site.protected_on(site.a)
     upgrade_host(site, site.a)
@@ -70,6 +71,6 @@ def upgrade_reboot(site: Site) -> None:
     """The guest's reboot gives it a write cache, with the same configuration."""
     site.guest("systemctl --no-block reboot")
     site.protected_on(site.b, booted=True)
-    site.guest(virtio.add_vlan("enX0", 2))
+    site.guest(join_vlan("enX0", 2))
     virtio.check_devices(site, site.b, "write back")
     assert "no-write-cache" not in site.b.checkpointd("status")

@@ -11,19 +11,17 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.docs.examples import code_block
-from tests.support.lab.guests import ADDRESS
+from tests.support.lab.guests import ADDRESS, PING_IN_VLAN, join_vlan
 from tests.support.lab.requirements import compile_static
-from tests.support.tour.debian import PARTITION
 from tests.support.tour.plan import step
 from tests.support.tour.site import LIMIT, Host, Site, in_parallel, until
 from tests.support.tour.transfer import Transfer
 from tests.system.tour import procedures
-from tests.system.tour.installation import FILE, PVH, VOLUME, cluster
+from tests.system.tour.installation import FILE, PVH, cluster
 from tests.system.tour.procedures import fail_over, reconfigure
 from tests.system.tour.pvh import protect
 
@@ -37,7 +35,6 @@ LIGHT, FULL = "light_epochs_total", "full_epochs_total"
 AUDITS, MISMATCHES = "light_epoch_audits_total", "light_epoch_mismatches_total"
 COMMITS = 10  # each needs an epoch, so that the periodic full one is a minority
 CHUNKS = 4  # of a transfer, before a failover and after it
-VLAN_NET = "10.78.0"  # of VLAN 100
 RANDOM_DELAY = 10.0  # s at most; longer than a chunk, and than many epochs
 
 
@@ -103,13 +100,9 @@ def prepare(site: Site) -> None:
     site.a.run(commands, "The guest is prepared")
 
 
-def shut_down(host: Host) -> None:
-    host.run("xl shutdown -F -w web; while xl domid web; do sleep 0.5; done")  # its destruction follows
-
-
 def create_again(site: Site, config: str) -> None:
     """Shut down the unprotected guest on host a, and start it with another configuration."""
-    shut_down(site.a)
+    site.a.run("xl shutdown -w web; while xl domid web; do sleep 0.5; done")  # its destruction follows
     site.a.write(FILE, config)
     site.a.run(f"xl create {FILE}")
     site.served_by(site.a, booted=True)
@@ -161,45 +154,20 @@ def virtio_failover(site: Site) -> None:
     site.notes += re.findall(r"again after [\d.]+ s", site.b.checkpointd("history web"))
 
 
-def add_vlan(device: str, number: int) -> str:
-    """Return the commands that give `device` this address number in VLAN 100."""
-    link = f"ip link add link {device} name vlan100 up type vlan id 100"
-    return f"test -e /sys/class/net/vlan100 || {{ {link}; ip address add {VLAN_NET}.{number}/24 dev vlan100; }}"
-
-
 def check_devices(site: Site, owner: Host, cache_type: str) -> None:
     """The guest must be reachable in its VLAN, and its disk must report this cache mode to a rescan."""
-    owner.run(add_vlan("guests", 1))
-    owner.run(f"timeout 30 bash -c 'head -n 1 </dev/tcp/{VLAN_NET}.2/22'; ip link delete vlan100", "SSH-2")
+    owner.run(PING_IN_VLAN)
     site.guest("cd /sys/block/sda/device; echo 1 >rescan; cat scsi_disk/*/cache_type", f"^{cache_type}$")
 
 
 @step(after=virtio_convert)
 def virtio_devices(site: Site) -> None:
     """A failover keeps the guest's VLAN and its write cache."""
-    site.guest(add_vlan("enX0", 2))
+    site.guest(join_vlan("enX0", 2))
     site.guest("cat /sys/block/sda/queue/write_zeroes_max_bytes", "^262144$")
     check_devices(site, site.a, "write back")
     fail_over(site, site.a, site.b)
     check_devices(site, site.b, "write back")
-
-
-@step(after=virtio_convert)
-def attached_while_paused(site: Site) -> None:
-    """The primary attaches before the firmware has moved the ACPI ports. After a failover, the power button works."""
-    site.a.checkpointd("unprotect web")
-    shut_down(site.a)
-    site.a.run(f"xl create -p {FILE}")
-    with ThreadPoolExecutor() as pool:
-        with site.a.logs(r"primary.status: \w+ -> "):
-            protection = pool.submit(site.a.checkpointd, "protect web", "web is protected by b")
-        site.a.run("xl unpause web")
-        protection.result()
-    site.protected_on(site.a, booted=True)
-    fail_over(site, site.a, site.b)
-    site.b.checkpointd("stop web")
-    site.b.run(f"dumpe2fs -h '{VOLUME}?offset={PARTITION}' 2>/dev/null | grep features:", r"\A(?!.*needs_recovery)")
-    site.owner = None
 
 
 @step(after=virtio_convert)
