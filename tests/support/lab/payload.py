@@ -47,12 +47,12 @@ def guest(image: Path) -> Path:
     return path
 
 
-def package(image: Path, log: Callable[[str], None]) -> Path:
-    """Return an archive of what pip installs into VENV from the working tree, including uncommitted changes."""
-    path = image / f"package-{digest([ROOT / name for name in SOURCES])}.tar"
+def package(image: Path, log: Callable[[str], None], tree: Path = ROOT) -> Path:
+    """Return an archive of what pip installs into VENV from `tree`, including uncommitted changes."""
+    path = image / f"package-{tree.name}-{digest([tree / name for name in SOURCES])}.tar"
     if not path.exists():
         log("building and installing checkpointd")
-        for old in image.glob("package-*"):
+        for old in image.glob(f"package-{tree.name}-*"):
             old.unlink()
         root = image / "root"
         source = root / "build" / "checkpointd"
@@ -60,11 +60,11 @@ def package(image: Path, log: Callable[[str], None]) -> Path:
         source.mkdir(parents=True)
         ignore = shutil.ignore_patterns("*.so", "*.o", "__pycache__", "_*.c")
         for name in SOURCES:
-            if (ROOT / name).is_dir():
-                shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=ignore)
+            if (tree / name).is_dir():
+                shutil.copytree(tree / name, source / name, symlinks=True, ignore=ignore)
             else:
                 (source / name).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy2(ROOT / name, source / name)
+                shutil.copy2(tree / name, source / name)
         pip = ("chroot", root, f"{VENV}/bin/pip")
         run(*pip, "uninstall", "--quiet", "--yes", "checkpointd")  # left by an earlier build, if any
         # The manual's command. It fails if a dependency is missing from Debian.

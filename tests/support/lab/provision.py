@@ -18,20 +18,20 @@ if TYPE_CHECKING:
 
 STAMP = "/var/lib/lab-provisioned"  # identifies the installed versions; written last
 GUEST_DIR = "/root"
-HOTPLUG = ROOT / "deploy/xen/block-checkpointd"
-OVS_SCRIPT = ROOT / "deploy/xen/vif-openvswitch-checkpointd"
-DEVICE_MODEL = ROOT / "deploy/xen/qemu-checkpointd"
-INTERPOSER_DIR = "/usr/local/lib/checkpointd"  # where DEVICE_MODEL finds that of an installation by pip
-HOOK = ROOT / "deploy/xen/checkpointd.hook"
+SCRIPTS = ("block-checkpointd", "vif-openvswitch-checkpointd", "qemu-checkpointd")  # in deploy/xen
+HOOK = "checkpointd.hook"  # likewise
+INTERPOSER_DIR = "/usr/local/lib/checkpointd"  # where qemu-checkpointd finds that of an installation by pip
 
 
-def provision(machines: Sequence[Machine], log: Callable[[str], None]) -> None:
-    """Install on all hosts in parallel. Skips hosts that are up to date."""
+def provision(machines: Sequence[Machine], log: Callable[[str], None], tree: Path = ROOT) -> None:
+    """Install the checkpointd of `tree` on all hosts in parallel. Skips hosts that are up to date."""
     images = {machine: machine.image_directory for machine in machines}
     with machines[0].place.locked():  # another set of hosts may use the same image
-        made = {image: (payload.package(image, log), payload.guest(image)) for image in set(images.values())}
+        made = {image: (payload.package(image, log, tree), payload.guest(image)) for image in set(images.values())}
     with ThreadPoolExecutor() as pool:
-        for done in [pool.submit(_install, machine, *made[image], log) for machine, image in images.items()]:
+        for done in [
+            pool.submit(_install, machine, *made[image], tree / "deploy/xen", log) for machine, image in images.items()
+        ]:
             done.result()
 
 
@@ -47,8 +47,8 @@ def put_boot_disk(machine: Machine, guest: Guest) -> None:
         machine.put(GUEST_DIR, *Path(temporary).iterdir())
 
 
-def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], None]) -> None:
-    content = f"{package.name} {guest.name} samples-{digest([TOOLS, HOTPLUG, DEVICE_MODEL, HOOK], *SAMPLES.values())}"
+def _install(machine: Machine, package: Path, guest: Path, scripts: Path, log: Callable[[str], None]) -> None:
+    content = f"{package.name} {guest.name} samples-{digest([TOOLS, scripts], *SAMPLES.values())}"
     if machine.ssh(f"cat {STAMP}", check=False).out == content:
         return
     log(f"host {machine.name}: installing checkpointd and the guest")
@@ -60,9 +60,9 @@ def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], 
             samples.append(path)
         machine.put(GUEST_DIR, guest / "initrd.gz", guest / "disk.img", *samples)
     machine.put("/usr/local/sbin", *TOOLS.iterdir())
-    machine.put("/etc/xen/scripts", HOTPLUG, OVS_SCRIPT, DEVICE_MODEL)
+    machine.put("/etc/xen/scripts", *(scripts / name for name in SCRIPTS))
     machine.ssh("mkdir -p /etc/xen/scripts/vif-post.d")
-    machine.put("/etc/xen/scripts/vif-post.d", HOOK)
+    machine.put("/etc/xen/scripts/vif-post.d", scripts / HOOK)
     with package.open("rb") as files:
         machine.ssh(
             f"cd {VENV} && rm -rf {payload.PACKAGES}/checkpointd* && tar x"
