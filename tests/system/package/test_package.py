@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd import __version__
 from tests.support import ROOT
 
 pytestmark = pytest.mark.package
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.package
 UPGRADE = Path(__file__).with_name("upgrade.sh")
 LIMIT = 600  # s per command; installation takes a minute on a slow network
 SUITES = ("bookworm", "trixie")  # Debian 12 and 13
-LATER = "9.9"  # a version above any real one
+LATER = f"{__version__.rpartition('.')[0]}.999"  # a later patch release
 
 # Appended to each module of the newer package. A process that was started before the upgrade has the old `checkpointd`
 # in memory, so it fails as soon as it imports a module of the newer package.
