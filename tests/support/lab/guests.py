@@ -41,8 +41,8 @@ def join_vlan(device: str, number: int) -> str:
     return f"test -e /sys/class/net/tagged || {{ {link}; ip address add {VLAN_NET}.{number}/24 dev tagged; }}"
 
 
-# Succeeds in the dom0 of a guest that is reachable in VLAN.
-PING_IN_VLAN = f"{join_vlan('guests', 1)}; ping -c 1 -w 60 {VLAN_NET}.2"
+# Succeeds in the dom0 of a guest that is reachable in VLAN. ARP gives up after 3 s, and a checkpoint may take longer.
+PING_IN_VLAN = f"{join_vlan('guests', 1)}; timeout 150 sh -c 'until ping -c 1 -W 60 {VLAN_NET}.2; do :; done'"
 
 
 @dataclass(frozen=True, slots=True)
