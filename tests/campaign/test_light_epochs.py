@@ -75,10 +75,10 @@ def test_failover_with_stale_indexes_fails_the_audit_and_is_rejected(guest: Gues
 
 def test_failover_with_a_stale_disk_is_detected(guest: Guest) -> None:
     checkpoint = guest.kill_in_light_epoch()
-    earlier_disk = guest.machine.disk.read_bytes()
+    earlier_disk = guest.disk.read_bytes()
     guest.fail_over(checkpoint.predicted, checkpoint.present)
     checkpoint = guest.kill_in_light_epoch()
-    guest.machine.disk.write_bytes(earlier_disk)
+    guest.disk.write_bytes(earlier_disk)
     guest.fail_over(checkpoint.predicted, checkpoint.present)
     with pytest.raises((AssertionError, LabError), match=r"lost write|lost commits|e2fsck -fn"):
         guest.verify()

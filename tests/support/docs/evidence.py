@@ -116,6 +116,12 @@ CATALOGUE = {
         "{rounds} failovers",
         "light-epochs",
     ),
+    "device_settings": Campaign(
+        "test_device_settings.py",
+        "Linux in QEMU, without Xen, keeps the settings of its NICs and disks in failovers.",
+        "{rounds} boots",
+        "device-settings",
+    ),
     "rolling-reboot": Campaign(
         "test_rolling_reboot.py",
         "A reboot of every host in turn stops no guest.",

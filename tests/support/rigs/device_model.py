@@ -27,9 +27,19 @@ DATA, COUNT, LBA, DEVICE, COMMAND = 0x1F0, 0x1F2, 0x1F3, 0x1F6, 0x1F7
 BY_LBA, WRITE, BUSY, ERROR = 0xE0, 0x30, 0x80, 0x01
 
 
+def disk_arguments(volume: str, vdev: str, *, read_only: bool = False) -> tuple[str, ...]:
+    """Return the QEMU arguments with which libxl adds the disk hda to hdd, or sda to sdp."""
+    number = ord(vdev[2]) - ord("a")
+    if vdev.startswith("hd"):
+        return ("-drive", f"file={volume},if=ide,index={number},media=disk,format=raw,cache=writeback")
+    options = f"format=raw,if=none,readonly={'on' if read_only else 'off'},cache=writeback"
+    drive = f"scsi0-hd{number}"
+    return ("-drive", f"file={volume},id={drive},{options}", "-device", f"scsi-hd,drive={drive},scsi-id={number}")
+
+
 def ide_disk(volume: str) -> tuple[str, ...]:
     """Return the QEMU arguments with which libxl adds an IDE disk."""
-    return ("-drive", f"file={volume},if=ide,index=0,media=disk,format=raw,cache=writeback")
+    return disk_arguments(volume, "hda")
 
 
 def sockets_in(directory: Path) -> tuple[Path, Path]:
@@ -40,6 +50,20 @@ def sockets_in(directory: Path) -> tuple[Path, Path]:
 def missing() -> str:
     """Return the reason to skip tests that need a device model, or "" if it is installed."""
     return "" if PROGRAM.exists() else "needs qemu-system-xen: run deploy/setup --all"
+
+
+def ask(path: Path, command: str, **arguments: Any) -> Any:
+    """Run a QMP command over a new connection to this socket. Returns the result."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(str(path))
+        lines = connection.makefile("rb")
+        lines.readline()  # the greeting
+        answer = {}
+        for request in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
+            connection.sendall(json.dumps(request).encode())
+            while not {"return", "error"} & (answer := json.loads(lines.readline())).keys():
+                pass  # an event
+    return answer["return"]
 
 
 class QemuProcess:
@@ -53,16 +77,7 @@ class QemuProcess:
 
     def ask(self, command: str, **arguments: Any) -> Any:
         """Run a QMP command over a new connection, as libxl does. Returns the result."""
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(self._socket))
-            lines = connection.makefile("rb")
-            lines.readline()  # the greeting
-            answer = {}
-            for request in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
-                connection.sendall(json.dumps(request).encode())
-                while not {"return", "error"} & (answer := json.loads(lines.readline())).keys():
-                    pass  # an event
-        return answer["return"]
+        return ask(self._socket, command, **arguments)
 
     @property
     def runs(self) -> bool:

@@ -63,6 +63,16 @@ def system_roots() -> list[Path]:
     return [Path("/"), *([Path(other).absolute()] if other else [])]
 
 
+def command_of(root: Path, qemu: Path) -> list[str]:
+    """Return the command that runs the program `qemu` of the system at `root`, with its libraries and firmware."""
+    program = str(root / qemu.relative_to("/"))
+    if root == Path("/"):
+        return [program]
+    libraries = root / "usr/lib/x86_64-linux-gnu"
+    firmware = [word for name in ("qemu", "seabios") for word in ("-L", f"{root}/usr/share/{name}")]
+    return [f"{libraries}/ld-linux-x86-64.so.2", "--library-path", str(libraries), program, *firmware]
+
+
 def compile_preload(library: Path, *sources: Path) -> Path:
     """Build a library for QEMU. It gets no CFLAGS, because QEMU does not load the runtime of a sanitizer."""
     includes = [f"-I{place}" for place in (FAKE.parent, CSRC, XEN, XEN / "interposer")]
@@ -109,12 +119,7 @@ class QemuBuild:
 
     @property
     def command(self) -> list[str]:
-        program = str(self.root / device_model.PROGRAM.relative_to("/"))
-        if self.root == Path("/"):
-            return [program]
-        libraries = self.root / "usr/lib/x86_64-linux-gnu"
-        firmware = [word for name in ("qemu", "seabios") for word in ("-L", f"{self.root}/usr/share/{name}")]
-        return [f"{libraries}/ld-linux-x86-64.so.2", "--library-path", str(libraries), program, *firmware]
+        return command_of(self.root, device_model.PROGRAM)
 
 
 def libxl_arguments(directory: Path, wire: int, devices: Sequence[str]) -> list[str]:

@@ -21,7 +21,7 @@
 
 /* The memfd's name. A QEMU keeps its interposer across upgrades, so increment the number with any change of the page,
  * or of what counts as an access. An engine then does not find the page, and takes full epochs. A member can be
- * appended without that, if zero is correct for an interposer that lacks it. */
+ * appended without that, if zero is correct for an interposer without it. */
 #define XEN_INTERPOSER_NAME "checkpointd-interposer-1"
 #define XEN_INTERPOSER_SIZE 4096 /* bytes */
 #define XEN_DOORBELLS 32         /* two for each virtio device: a legacy and a modern one */

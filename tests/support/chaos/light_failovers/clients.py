@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from checkpointd.util.closing import Closing
-from tests.support.chaos.light_failovers.machine import GUEST, TIMEOUT
+from tests.support.chaos.light_failovers.machine import TIMEOUT
 from tests.support.rigs.network import Host
 
+GUEST, CLIENT = "10.77.0.2", "10.77.0.3"  # the first is also in `init`
 POSTGRESQL_PORT, BLOCK_PORT = 5432, 7000
 BLOCK, SLOTS = 16384, 256  # bytes, and their number; as in block_server.c
 

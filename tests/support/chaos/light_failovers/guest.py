@@ -5,7 +5,9 @@ from __future__ import annotations
 import itertools
 import random
 import re
+import shutil
 import signal
+import socket
 import time
 from collections import Counter
 from contextlib import ExitStack, suppress
@@ -13,11 +15,29 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from checkpointd.util.closing import Closing
-from tests.support.chaos.light_failovers.clients import BlockClient, Client, Committer, DatabaseError, Session
+from tests.support.chaos.light_failovers.clients import (
+    CLIENT,
+    GUEST,
+    BlockClient,
+    Client,
+    Committer,
+    DatabaseError,
+    Session,
+)
 from tests.support.chaos.light_failovers.engine import Engine
-from tests.support.chaos.light_failovers.machine import TIMEOUT, Machine, with_context
+from tests.support.chaos.light_failovers.machine import HERE, TIMEOUT, Machine, mac_of, with_context
 from tests.support.harness.processes import stop_process
+from tests.support.lab import ramdisk, requirements
+from tests.support.lab.paths import Place
+from tests.support.tour import debian
 
+MODULES = ("virtio_pci", "virtio_scsi", "sd_mod", "virtio_net", "crc32c_generic", "ext4")
+BUSYBOX_LIBRARIES = (
+    "lib64/ld-linux-x86-64.so.2",
+    "lib/x86_64-linux-gnu/libc.so.6",
+    "lib/x86_64-linux-gnu/libresolv.so.2",
+)
+DISCARD_PORT = 9
 COMMITTERS = 3
 MAX_RUN_TIME = 0.02  # s between two epochs; a few requests
 MAX_FURTHER_EPOCHS = 128  # before a failover; their number is log-uniform, so that a few base states get old
@@ -38,19 +58,41 @@ class Checkpoint:
     had_requests: bool  # in flight when the vCPUs had stopped
 
 
+def _write_ramdisk(initrd: Path, root: Path) -> None:
+    tree = initrd.with_name("tree")
+    ramdisk.plant(tree, root, HERE / "init", MODULES)
+    for library in BUSYBOX_LIBRARIES:
+        (tree / library).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(root / "lib/x86_64-linux-gnu" / Path(library).name, tree / library)
+    requirements.compile_static(HERE / "block_server.c", tree / "block_server")
+    initrd.write_bytes(ramdisk.pack(tree))
+
+
 class Guest(Closing):
-    """Boots the guest and starts its clients. A failed check raises AssertionError, and a lost connection OSError."""
+    """Boots the tour's guest and starts its clients. Builds its image if necessary.
+
+    A failed check raises AssertionError, and a lost connection OSError.
+    """
 
     def __init__(self, directory: Path, seed: int) -> None:
         self._random = random.Random(seed)
         self._base, self._age = b"", 0
+        self._image, self._initrd = debian.ensure(Place.open(), print), directory / "initrd"
+        _write_ramdisk(self._initrd, self._image / "root")
         with ExitStack() as stack:
             self.machine = stack.enter_context(Machine(directory))
+            self.disk = self.machine.add_disk("hda")
+            with (self._image / "storage.img").open("rb") as storage, self.disk.open("wb") as disk:
+                storage.seek(debian.FIRST_EXTENT + debian.PARTITION)
+                shutil.copyfileobj(storage, disk)
+            host, numbers = self.machine.host, itertools.count()
+            host.ip(f"address add {CLIENT}/24 dev tap0")
+            host.ip(f"neighbour add {GUEST} lladdr {mac_of(0)} dev tap0")
+            self._datagrams = stack.enter_context(host.socket_of(socket.AF_INET, socket.SOCK_DGRAM))
             self.engine = Engine(directory, self.machine.memory)
             stack.callback(self.engine.detach)
             self._session = stack.enter_context(self._boot())
             self._kernel_log, self._counters = self._session.shell("dmesg"), self._session.shell(COUNTERS)
-            host, numbers = self.machine.host, itertools.count()
             self._committers = [stack.enter_context(Committer(host, numbers)) for _ in range(COMMITTERS)]
             self._block_client = stack.enter_context(BlockClient(host, seed))
             self._clients: list[Client] = [*self._committers, self._block_client]
@@ -58,7 +100,7 @@ class Guest(Closing):
             self._stack = stack.pop_all()
 
     def _boot(self) -> Session:
-        self.machine.boot()
+        self.machine.boot(self._image / "vmlinuz", self._initrd)
         deadline = time.monotonic() + TIMEOUT
         while self.machine.process.poll() is None and time.monotonic() < deadline:
             with suppress(OSError, DatabaseError):
@@ -90,7 +132,7 @@ class Guest(Closing):
         self.machine.suspend()
         had_requests = self.engine.has_requests(self._base)
         is_parked = self.engine.park()
-        self.machine.send_packet()  # a parked QEMU must not receive it
+        self._datagrams.sendto(b"", (GUEST, DISCARD_PORT))  # a parked QEMU must not receive it
         predicted = self.engine.state() if is_parked else None
         if predicted and may_kill and all((moved := self.engine.moved(self._base, predicted)).values()):
             present = self.machine.present_state()
@@ -134,7 +176,8 @@ class Guest(Closing):
         self._verify_database(self._session)
         self.machine.kill()
         self.engine.detach()
-        self.machine.check_file_system()
+        requirements.run("e2fsck", "-p", "-E", "journal_only", self.disk)
+        requirements.run("e2fsck", "-fn", self.disk)
         with self._boot() as session:
             self._verify_database(session)
         self._block_client.verify_all(self.machine.host)

@@ -1,5 +1,5 @@
 /*
- * Xen's part of a checkpoint, for Debian's qemu-system-x86_64 7.2 with TCG. It is preloaded after the interposer.
+ * Xen's part of a checkpoint, for Debian's qemu-system-x86_64 with TCG. It is preloaded after the interposer.
  *
  * Unlike Xen's QEMU, that program exports its functions. So a thread can stop the vCPUs while the main loop continues,
  * and read the state while the main loop is parked. The guest's accesses and interrupts are taken from QEMU's trace,
@@ -99,7 +99,7 @@ int __vfprintf_chk(FILE *file, int flag, const char *format, va_list arguments)
 
 /* ------------------------------------------------------------ the disk */
 
-/* Both the interposer and QEMU flush a write. So most writes complete within the 5 ms that a light epoch waits. */
+/* So most requests complete within the 5 ms that a light epoch waits. */
 #define MAX_FLUSH_US 3000
 
 /* The disk is in memory. This latency keeps requests in flight, and is the same on each machine. */
@@ -111,13 +111,18 @@ int fdatasync(int)
 /* ------------------------------------------------------------ the commands of machine.py */
 
 /* QEMU's functions. */
-void rcu_register_thread(void), qemu_mutex_lock_iothread_impl(const char *, int), qemu_mutex_unlock_iothread(void);
+void rcu_register_thread(void);
 void pause_all_vcpus(void), resume_all_vcpus(void), cpu_disable_ticks(void), cpu_enable_ticks(void);
 bool runstate_is_running(void);
+void runstate_set(int);
 void *qio_channel_file_new_path(const char *, int, mode_t, void *), *qemu_file_new_output(void *);
 int qemu_save_device_state(void *), qemu_fclose(void *);
 void object_unref(void *);
+/* Its global lock has the first name in 7.2, and the second in 10.0. */
+__attribute__((weak)) void qemu_mutex_lock_iothread_impl(const char *, int), qemu_mutex_unlock_iothread(void);
+__attribute__((weak)) void bql_lock_impl(const char *, int), bql_unlock(void);
 
+enum { RUN_STATE_PAUSED = 4, RUN_STATE_RUNNING = 9 }; /* qapi/run-state.json */
 enum command { SUSPEND = 's', RESUME = 'r', WRITE_STATE = 'w' };
 #define START_POLL_US 5000
 
@@ -127,14 +132,16 @@ static void write_state(void)
     void *channel = qio_channel_file_new_path(getenv("HYPERVISOR_STATE"), O_WRONLY | O_CREAT | O_TRUNC, 0600, NULL);
     void *file = qemu_file_new_output(channel);
 
+    runstate_set(RUN_STATE_PAUSED); /* QEMU 10 asserts that for a SCSI disk; no device is notified */
     if (qemu_save_device_state(file) < 0 || qemu_fclose(file) < 0)
         abort();
+    runstate_set(RUN_STATE_RUNNING);
     object_unref(channel);
 }
 
 static void execute(enum command command)
 {
-    qemu_mutex_lock_iothread_impl(__FILE__, __LINE__);
+    (bql_lock_impl ? bql_lock_impl : qemu_mutex_lock_iothread_impl)(__FILE__, __LINE__);
     switch (command) {
     case SUSPEND:
         pause_all_vcpus();
@@ -148,7 +155,7 @@ static void execute(enum command command)
         write_state();
         break;
     }
-    qemu_mutex_unlock_iothread();
+    (bql_unlock ? bql_unlock : qemu_mutex_unlock_iothread)();
 }
 
 /* Send one byte once the guest runs, and one after each command. */
