@@ -150,6 +150,11 @@ CATALOGUE = {
     "cluster_life_cycle": Campaign(
         "test_cluster_life_cycle.py", "The guide's commands lead from a pair to `unprotect`.", "{rounds} scenario"
     ),
+    "earlier_layouts": Campaign(
+        "test_earlier_layouts.py",
+        "A site that a development version with state version 1 has left boots its guest with every write.",
+        "{rounds} scenarios",
+    ),
     "cluster_rebuild": Campaign(
         "test_cluster_rebuild.py",
         "A cluster recovers from a restore of etcd, and from overrides without a quorum.",

@@ -133,6 +133,7 @@ REVIEWED = {
         "primary.backoff_file": "unlink write_bytes",
         "primary.slot_table": "O_RDWR pwrite",
         "secondary.disk.baselines": "put remove",
+        "secondary.disk.earlier_layouts": "rename",
         "secondary.drill.results": "put",
         "secondary.replica.export": "replace replacing unlink unlink",
         "util.high_water": "O_WRONLY",
