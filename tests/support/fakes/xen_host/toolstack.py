@@ -161,7 +161,7 @@ class Toolstack:
                 (self.root / f"sys/class/net/vif{domid}.0{suffix}").touch()
             arguments += ["-device", "virtio-net,id=nic0,netdev=net0"]
         if is_hvm and arguments:  # a scratch domain's device model is never used
-            self.file(domid, "qemu").write_bytes(device_state)
+            self.file(domid, "qemu").write_bytes(device_state.partition(b"cached-disks=")[0])  # QEMU ignores that
             paths = (f"{self.root}/qmp-{user}-{domid}" for user in ("libxl", "libxenstat"))
             fds = [socket.create_server(path, family=socket.AF_UNIX).detach() for path in paths]
             words = (Path(__file__).with_name("qemu.py"), *fds, self.file(domid, "qemu"), *arguments)
