@@ -11,10 +11,11 @@ from checkpointd.hypervisor.xen.core.corrections import with_timers_armed
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, hvm_context, hvm_param, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 
-STORE_PFN, CONSOLE_PFN = 1, 17  # HVM parameters, public/hvm/params.h
-# The parameters that a PVH guest may set: VM_GENERATION_ID_ADDR, VM86_TSS and X87_FIP_WIDTH. A checkpoint omits those
-# that are 0, so a domain that has run must be cleared first. VM86_TSS clears VM86_TSS_SIZED, for which Xen rejects 0.
-_GUEST_PARAMS = {34: 0, 35: 0, 36: 0}
+# HVM parameters, public/hvm/params.h.
+STORE_PFN, VM86_TSS, CONSOLE_PFN, VM_GENERATION_ID_ADDR, X87_FIP_WIDTH = 1, 15, 17, 34, 36
+# The parameters that a PVH guest may set. A checkpoint omits those that are 0, so a domain that has run must be cleared
+# first. VM86_TSS clears VM86_TSS_SIZED, for which Xen rejects 0.
+_GUEST_PARAMS = {VM86_TSS: 0, VM_GENERATION_ID_ADDR: 0, X87_FIP_WIDTH: 0}
 PAGE_KIB = PAGE_SIZE // 1024
 MIB = 1024  # KiB
 

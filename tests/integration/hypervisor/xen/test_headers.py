@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.hypervisor.xen.core.corrections import ACPI_PORTS
+from checkpointd.hypervisor.xen.shell import loader
 from tests.support import ROOT
 
 INCLUDE = Path("/usr/include")
@@ -54,3 +56,13 @@ def test_each_function_called_through_ctypes_is_checked() -> None:
     checked = (ROOT / "deploy/xen/abi_check.c").read_text() + (BACKEND / "csrc/libs.h").read_text()
     assert {"xc_physinfo", "libxl_ctx_alloc"} <= called
     assert {name for name in called if f" {name}," not in checked} == set()
+
+
+def test_hvm_parameters_have_the_numbers_of_the_installed_xen() -> None:
+    """The fake Xen cannot show this, because it has its own copy of each number."""
+    defined = re.findall(r"#define HVM_PARAM_(\w+) +(\d+)", (INCLUDE / "xen/hvm/params.h").read_text())
+    saved = re.findall(r"\{ (\d+), \w+ \}, +/\* (\w+) \*/", (BACKEND / "csrc/context.c").read_text())
+    loaded = "STORE_PFN", "CONSOLE_PFN", "VM86_TSS", "VM_GENERATION_ID_ADDR", "X87_FIP_WIDTH"
+    used = {(name, number) for number, name in saved} | {(name, str(getattr(loader, name))) for name in loaded}
+    assert saved
+    assert used | {("ACPI_IOPORTS_LOCATION", str(ACPI_PORTS))} <= set(defined)

@@ -47,10 +47,12 @@ int xc_evtchn_alloc_unbound(struct xen_ctrl *c, uint32_t domid, uint32_t remote)
 
 int xc_hvm_param_set(struct xen_ctrl *c, uint32_t domid, uint32_t index, uint64_t value)
 {
-    enum { ACPI_IOPORTS_LOCATION = 19, VM86_TSS = 35, VM86_TSS_SIZED = 37, TSS_BYTES = 104 };
+    enum { ACPI_IOPORTS_LOCATION = 19, VM86_TSS = 15, ALTP2M = 35, VM86_TSS_SIZED = 37, TSS_BYTES = 104 };
 
     if (index >= PARAMS || (index == VM86_TSS_SIZED && value >> 32 < TSS_BYTES))
         return set_errno(EINVAL);
+    if (index == ALTP2M) /* read-only since Xen 4.19 */
+        return set_errno(EEXIST);
     if (index == ACPI_IOPORTS_LOCATION && !guest.emulated)
         return set_errno(ENODEV);
     if (index == VM86_TSS) {
