@@ -24,6 +24,7 @@ UNSHARE = ("unshare", "--mount", "--cgroup", "--pid", "--fork", "--kill-child", 
 # The other units of a Debian host. Its network is a service here, so that a test can delay it too.
 SERVICES = {
     "networking.service": "Before=network-online.target",
+    "blk-availability.service": "DefaultDependencies=no\nConflicts=shutdown.target\nBefore=shutdown.target",
     "etcd.service": "After=network-online.target",
     "xen.service": "",
     "xendomains.service": "After=network-online.target xen.service",
