@@ -10,7 +10,7 @@ from checkpointd.ha.ownership import NO_GENERATION, TRACKED, VolumeContent
 # Of each disk from a layout that identifies disks only by their names. All hosts must choose the same one, and it must
 # not be empty, which would match a disk that the other host does not have.
 _DISK_ID: Final = "0" * 16
-_REMOVED_OPTIONS: Final = ("checkpoint-buffer", "delta-cache")  # buffer-memory has replaced both
+_REMOVED_OPTIONS: Final = ("checkpoint-buffer", "delta-cache", "max-precopy-iterations")
 _ADDED: Final = {
     "generation": "",
     "up_to_date": False,

@@ -138,7 +138,7 @@ def test_etcd_values_are_read(commit: str) -> None:
 
 def test_spec_with_a_forced_stop_and_removed_options_is_read() -> None:
     values, key = recorded(FIRST), etcd_store.spec_key(examples.UUID)
-    options = {"interval": "50ms", "checkpoint-buffer": "1GiB", "delta-cache": "1GiB"}
+    options = {"interval": "50ms", "checkpoint-buffer": "1GiB", "delta-cache": "1GiB", "max-precopy-iterations": "5"}
     values[key] = codec.dumps(json.loads(values[key]) | {"shutdown": "destroy", "options": options})
     spec = etcd_store.decode_state(values).guests[examples.UUID].spec
     assert (spec.shutdown, spec.options) == (Shutdown.STOP, {"interval": "50ms"})
