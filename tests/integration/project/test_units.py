@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from checkpointd.cluster.local.services import AGENT_UNIT, SECONDARY, Service, is_shutting_down
 from checkpointd.daemon.systemd import is_powering_off
 from tests.support import ROOT, release
+from tests.support.docs.examples import code_block
 from tests.support.harness.prerequisites import skip_if
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.service_manager import SERVICES, ServiceManager, no_service_manager
@@ -132,6 +134,16 @@ def test_restart_of_a_unit_restarts_no_other_daemon(host: ServiceManager) -> Non
         before = [host.show(each, "MainPID") for each in others]
         host.systemctl("restart", unit)
         assert [host.show(each, "MainPID") for each in others] == before
+
+
+def test_upgrade_in_the_guide_keeps_the_secondary_until_the_agent_has_stopped(host: ServiceManager) -> None:
+    """The agent would start it again."""
+    first, *_ = re.findall(r"systemctl stop (.*)", code_block("guide/cluster.md", "systemctl stop checkpointd"))
+    boot(host)
+    with host.delaying("stop", AGENT_UNIT):
+        host.systemctl("stop", "--no-block", *first.split())
+        host.await_state(AGENT_UNIT, "deactivating")
+        assert host.show(SECONDARY.unit) == "active"
 
 
 @pytest.mark.parametrize("service", SERVICES)

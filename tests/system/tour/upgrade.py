@@ -38,7 +38,8 @@ def released_protect(site: Site) -> None:
 
 def upgrade_host(site: Site, host: Host) -> None:
     host.checkpointd(f"drain {host.name}")
-    host.run("systemctl stop checkpointd checkpointd-secondary")
+    host.run("systemctl stop checkpointd")
+    host.run("systemctl stop checkpointd-secondary")
     installation.install_package(site, host)
     host.run("systemctl --no-block reboot")
     until(lambda: not host.is_on, "the shutdown")  # QEMU exits at a reboot
