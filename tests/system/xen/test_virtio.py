@@ -12,6 +12,7 @@ import pytest
 from tests.support import release
 from tests.support.harness.prerequisites import skip_if
 from tests.support.lab.clients import Client
+from tests.support.lab.console import CONSOLES
 from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.failover import lose_host
 from tests.support.lab.guests import PING_IN_VLAN, Guest
@@ -84,6 +85,7 @@ def test_guest_of_the_previous_release_survives_the_upgrade_and_a_failover(
         b.ssh(PING_IN_VLAN)
 
         provision([a], print)
+        a.ssh(f"rm {CONSOLES}/guest-{guest.name}.log")  # it has the guest's earlier ticks
         running = reverse.running(b, guest, reverse.console(b, guest.name))
         secondary = reverse.secondary()
         status = reverse.protected(running, reverse.primary(running))
