@@ -41,7 +41,7 @@ def join_vlan(device: str, number: int) -> str:
     return f"test -e /sys/class/net/tagged || {{ {link}; ip address add {VLAN_NET}.{number}/24 dev tagged; }}"
 
 
-# Succeeds in the dom0 of a guest that is reachable in VLAN. ARP gives up after 3 s, and a checkpoint may take longer.
+# Succeeds in the dom0 of a guest that is reachable in VLAN. ARP times out after 3 s, and a checkpoint may take longer.
 PING_IN_VLAN = f"{join_vlan('guests', 1)}; timeout 150 sh -c 'until ping -c 1 -W 60 {VLAN_NET}.2; do :; done'"
 
 
