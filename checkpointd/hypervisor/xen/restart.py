@@ -316,7 +316,7 @@ class Restart:
                 raise HypervisorError(
                     f"Its domain has ended ({ended[1]}). See `xl dmesg` and the logs in /var/log/xen."
                 )
-            has_passed = self.probe is None or self.probe()  # first: a silent guest replies to the probe
+            has_passed = self.probe is None or self.probe()  # first: an idle guest replies to the probe
             if ports and not any(int(text_or_empty(INTERFACES / it / "statistics/rx_packets") or 0) for it in ports):
                 return "It has sent no packet"
             if not ports and new.disks and not self.hypervisor.written_bytes(new):
