@@ -19,7 +19,7 @@ from typing import Any
 from checkpointd.util.closing import Closing
 from tests.support.lab import database, switch
 from tests.support.lab.guests import ADDRESS, MAC
-from tests.support.lab.machine import CPU, HostConfig, Machine
+from tests.support.lab.machine import CPU, SLOWDOWN, HostConfig, Machine
 from tests.support.lab.paths import HOSTS, SUITES, LabError, Place
 from tests.support.tour import client, package
 
@@ -28,7 +28,7 @@ SUITE = SUITES["bookworm"]
 HOST = HostConfig(virtual_time=True, memory=2304, dom0_memory=1536, xen_options="spec-ctrl=no")
 # By the number of processors. In virtual time they would take turns, so two run by a slow clock instead.
 HOST_CONFIGS = {1: HOST, 2: replace(HOST, cpus=2, virtual_time=False, slow_clock=True)}
-LIMIT = 1800.0  # s of the wall clock for each command or wait; a second of a busy host takes up to a minute
+LIMIT = 1800.0 * SLOWDOWN  # s of the wall clock for a command or wait; a second of a busy host takes up to a minute
 POLL = 1.0  # s
 # The client's TCP runs in real time, so an outage seems ten times as long to it.
 CLIENT_TCP = {"retries2": 50, "thin_linear_timeouts": 1, "keepalive_time": 20, "keepalive_intvl": 20}
