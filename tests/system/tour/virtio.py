@@ -95,6 +95,12 @@ def start_second_vcpu(site: Site) -> None:
     site.guest("echo 1 >/sys/devices/system/cpu/cpu1/online; cat /sys/devices/system/cpu/online", "0-1")
 
 
+def check_devices(site: Site, owner: Host, cache_type: str) -> None:
+    """The guest must be reachable in its VLAN, and its disk must report this cache mode to a rescan."""
+    owner.run(PING_IN_VLAN)
+    site.guest("cd /sys/block/sda/device; echo 1 >rescan; cat scsi_disk/*/cache_type", f"^{cache_type}$")
+
+
 def prepare(site: Site) -> None:
     commands = from_guide("checkpointd-prepare-virtio").strip().replace("@web", f"@{ADDRESS}")
     site.a.run(commands, "The guest is prepared")
@@ -106,6 +112,14 @@ def create_again(site: Site, config: str) -> None:
     site.a.write(FILE, config)
     site.a.run(f"xl create {FILE}")
     site.served_by(site.a, booted=True)
+
+
+def check_conversion(site: Site) -> None:
+    """The guest must have booted on host a, with GRUB and virtio devices, and must get light epochs."""
+    site.served_by(site.a, booted=True)
+    check_restart(site)
+    site.a.checkpointd("check web", r"HVM with virtio devices\.\s+Xen\s+stops\s+it")
+    site.guest("cat /proc/cmdline; findmnt /", "(?s)BOOT_IMAGE.*xen_nopv.*/dev/sda1")
 
 
 @step(after=protect)
@@ -122,10 +136,7 @@ def virtio_convert(site: Site) -> None:
     site.a.run(f"sed -i 's/vcpus = 1/vcpus = 2/' {FILE}")  # as in VIRTIO
     command = from_guide("--restart --virtio").strip().partition(" --probe")[0]  # the guest has no web server
     site.a.run(command.replace(" web ", f" web {FILE} "), "web is protected by b")  # the name applies that edit
-    site.served_by(site.a, booted=True)
-    check_restart(site)
-    site.a.checkpointd("check web", r"HVM with virtio devices\.\s+Xen\s+stops\s+it")
-    site.guest("cat /proc/cmdline; findmnt /", "(?s)BOOT_IMAGE.*xen_nopv.*/dev/sda1")
+    check_conversion(site)
 
 
 def observe(host: Host) -> list[float]:
@@ -152,22 +163,6 @@ def virtio_failover(site: Site) -> None:
     *_, interruptions, _clock_steps, reversals = observe(site.b)
     assert interruptions == reversals == 0
     site.notes += re.findall(r"again after [\d.]+ s", site.b.checkpointd("history web"))
-
-
-def check_devices(site: Site, owner: Host, cache_type: str) -> None:
-    """The guest must be reachable in its VLAN, and its disk must report this cache mode to a rescan."""
-    owner.run(PING_IN_VLAN)
-    site.guest("cd /sys/block/sda/device; echo 1 >rescan; cat scsi_disk/*/cache_type", f"^{cache_type}$")
-
-
-@step(after=virtio_convert)
-def virtio_devices(site: Site) -> None:
-    """A failover keeps the guest's VLAN and its write cache."""
-    site.guest(join_vlan("enX0", 2))
-    site.guest("cat /sys/block/sda/queue/write_zeroes_max_bytes", "^262144$")
-    check_devices(site, site.a, "write back")
-    fail_over(site, site.a, site.b)
-    check_devices(site, site.b, "write back")
 
 
 @step(after=virtio_convert)
@@ -265,6 +260,34 @@ def undo_conversion(site: Site) -> None:
     """With GRUB and the drivers, the guest still boots as PVH, with pygrub."""
     reconfigure(site, without(PVH, "kernel", "ramdisk", "extra") + 'bootloader = "pygrub"\n')
     assert "xen_nopv" not in site.guest("cat /proc/cmdline")
+
+
+# -- a guest that is new to the cluster ------------------------------------------------------------------------------
+
+
+@step(after=cluster)
+def first_virtio_prepare(site: Site) -> None:
+    """The guide's script prepares a guest that has never been protected."""
+    prepare(site)
+
+
+@step(after=first_virtio_prepare)
+def first_virtio_protect(site: Site) -> None:
+    """The guide's `protect --restart --virtio --probe` finds its file, converts it, and protects it."""
+    command = from_guide("--restart --virtio").strip().splitlines()[0]
+    command = re.sub("'curl .*'", f"'ping -c 1 -W 5 {ADDRESS}'", command)  # the guest has no web server
+    site.a.run(f"{command} --restart-timeout 10m", "(?s)The probe has passed.*web is protected by b")
+    check_conversion(site)
+
+
+@step(after=first_virtio_protect)
+def virtio_devices(site: Site) -> None:
+    """A failover keeps the guest's VLAN and its write cache."""
+    site.guest(join_vlan("enX0", 2))
+    site.guest("cat /sys/block/sda/queue/write_zeroes_max_bytes", "^262144$")
+    check_devices(site, site.a, "write back")
+    fail_over(site, site.a, site.b)
+    check_devices(site, site.b, "write back")
 
 
 # -- hosts with two processors ---------------------------------------------------------------------------------------
