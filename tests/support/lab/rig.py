@@ -20,7 +20,7 @@ from tests.support.lab.paths import LabError
 from tests.support.lab.provision import put_boot_disk
 
 # s; a guest of 160 MiB is protected within 20 s on two idle cores. CI has two busy ones.
-PROTECT_LIMIT = 900.0
+PROTECT_LIMIT = 900.0 * SLOWDOWN
 # s from `xl create` to the first tick of a guest with firmware; a third of that on a slow machine.
 FIRMWARE_LIMIT = 900.0
 # s from the loss of the primary to the guest's next tick; 5 s on two idle cores.
@@ -38,7 +38,7 @@ RELAXED_TIMEOUTS = {
     "heartbeat": "500ms",  # twenty per second would use a tenth of an emulated processor on each host
 }
 CONSOLE_FILE = f"--allow-guest-settings=serial=file:{CONSOLES}/*"  # for the log of a guest without PV drivers
-CHECK_LIMIT = 300.0  # s; `check` takes a second on real hosts
+CHECK_LIMIT = 300.0 * SLOWDOWN  # s; `check` takes a second on real hosts
 STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of the guest's writes
 EPOCH_MEMORY = "256MiB"  # dom0 has 1 GiB, which includes COLO's checkpoint
 # s after which a failover would have happened: several heartbeat timeouts, plus fencing.
