@@ -20,7 +20,14 @@ HELP = {
     "only": "repeat the kills, switchovers or partial failures whose names contain this text; writes no report",
 }
 # The files with a fixed list of tests, and no time limit. Each has a row of the report with its name.
-SCENARIOS = ("cluster_life_cycle", "cluster_rebuild", "dashboard_browser", "device_settings", "unfit_owner")
+SCENARIOS = (
+    "cluster_life_cycle",
+    "cluster_rebuild",
+    "dashboard_browser",
+    "device_settings",
+    "earlier_layouts",
+    "unfit_owner",
+)
 COMMIT = pytest.StashKey[str]()  # at the start of the session
 
 
