@@ -14,7 +14,7 @@ from tests.support.tour import debian
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel
 from tests.system.tour.installation import FILE, UUID, cluster
-from tests.system.tour.procedures import fail_over
+from tests.system.tour.procedures import fail_over, protect_with_restart
 
 AUTOSTART = "/etc/xen/auto/web.cfg"
 # As from xen-tools 4.9 with --lvm. `tsc_mode` and `extra` only save time (see installation.py).
@@ -88,8 +88,7 @@ def first_guest(site: Site) -> None:
     assert [text for text in expected if text not in check] == []
     a.checkpointd("protect web --restart --virtio", "partitions as disks", code=refused)
     site.served_by(a)
-    command = re.sub("'curl .*'", f"'ping -c 1 -W 5 {ADDRESS}'", from_guide("protect web --restart"))  # no web server
-    a.run(f"{command} --restart-timeout 10m", "(?s)The probe has passed.*web is protected by b")
+    protect_with_restart(site, from_guide("protect web --restart"))
     site.served_by(a, booted=True)
     assert (kind, domain_of(a)) == ("pv", (domid + 1, "pvh"))
     a.run(f"test ! -L {AUTOSTART}; xl -N create -q {FILE} >/dev/null")

@@ -76,6 +76,12 @@ def estimate(site: Site, kind: str) -> None:
     site.served_by(site.a)
 
 
+def protect_with_restart(site: Site, command: str) -> None:
+    """Run a guide's `protect --restart` on host a. The guest has no web server, so a ping replaces the probe."""
+    command = re.sub("'curl .*'", f"'ping -c 1 -W 5 {ADDRESS}'", command)
+    site.a.run(f"{command} --restart-timeout 10m", "(?s)The probe has passed.*web is protected by b")
+
+
 def reconfigure(site: Site, config: str) -> None:
     """Restart the guest on host a with another configuration."""
     write_configuration(site, config)

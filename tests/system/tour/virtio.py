@@ -274,9 +274,7 @@ def first_virtio_prepare(site: Site) -> None:
 @step(after=first_virtio_prepare)
 def first_virtio_protect(site: Site) -> None:
     """The guide's `protect --restart --virtio --probe` finds its file, converts it, and protects it."""
-    command = from_guide("--restart --virtio").strip().splitlines()[0]
-    command = re.sub("'curl .*'", f"'ping -c 1 -W 5 {ADDRESS}'", command)  # the guest has no web server
-    site.a.run(f"{command} --restart-timeout 10m", "(?s)The probe has passed.*web is protected by b")
+    procedures.protect_with_restart(site, from_guide("--restart --virtio").strip().splitlines()[0])
     check_conversion(site)
 
 
