@@ -13,6 +13,7 @@ from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import Domain, EndReason, SuspendState
 from checkpointd.native import TOO_MANY, CaptureResult
 from checkpointd.native.mappings import DirtyLogLostError
+from checkpointd.native.output import close_epoch
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
@@ -91,17 +92,18 @@ class Checkpointer:
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
         self.pausing = False  # a native call is suspending the guest, or capturing a checkpoint
 
-    def start_full_sync(self, peer_disks: SyncedDisks | None, *, peer_empty: bool) -> None:
-        """Start a session's full sync: enable the dirty log, and mark every page as pending.
-
-        `peer_disks`: the state of the secondary's disks; None: they are inconsistent. `peer_empty`: the secondary has
-        no pages of this guest.
-        """
+    def start_disk_sync(self, peer_disks: SyncedDisks | None) -> None:
+        """Start a session's sync. `peer_disks`: the state of the secondary's disks; None: they are inconsistent."""
         if self._disks:
             self._disks.start_session(peer_disks)
+        self.sync.start(0, peer_empty=False)
+
+    def start_memory_sync(self, *, peer_empty: bool) -> None:
+        """Enable the dirty log, and mark every page as pending. `peer_empty`: the secondary has no pages."""
         if not self._dirty_log_enabled:
             self._domain.enable_dirty_log()
             self._dirty_log_enabled = True
+        self._memory.requeue_all()
         self._memory.dirty.mark_all()
         self._memory.known = None
         if peer_empty:
@@ -109,7 +111,14 @@ class Checkpointer:
         else:
             self._memory.mappings.reset_replica_pages()
         self._stats.copied = 0
-        self.sync.start(self._domain.info.ram_pages, peer_empty=peer_empty)
+        self.sync.start_memory(self._domain.info.ram_pages, peer_empty=peer_empty)
+
+    def end_memory_sync(self, *, for_good: bool) -> None:
+        """Stop the sync of the memory. `for_good`: no other follows soon."""
+        self._memory.known = None
+        self.sync.start_memory(0, peer_empty=False)
+        if for_good:
+            self.sync.complete()
 
     def set_replica_digests(self, known: ReplicaDigests) -> None:
         """Let the full sync skip the pages that the secondary already has."""
@@ -170,6 +179,37 @@ class Checkpointer:
         if closed is not None:
             self._stats.closed(closed)
         return _staged(step.arena, outcome, writes, closed=closed)
+
+    def disk_epoch(self, step: e.CaptureDiskEpoch) -> e.PrimaryEvent:
+        """End the epoch with the guest's disk writes, while the guest runs.
+
+        The output buffer's epoch is closed first. A write is logged before the guest sees it complete, so the write
+        log's epoch then has each write that this output can confirm.
+        """
+        if refusal := self._reserve_epoch(step.epoch):
+            return refusal
+        failpoints.point("primary.before-disk-epoch")
+        output, closed = self._domain.output, None
+        if output.table is not None and not step.trial:
+            try:
+                output.plug()  # as for a checkpoint
+                closed = close_epoch(output.table)
+            except CheckpointdError as error:
+                return self._ended() or e.StageFailed(f"cannot buffer the guest's output: {error}")
+        self._memory.clear_frames(step.arena)
+        writes = self._take_writes(step.arena, epoch=step.epoch)
+        if not isinstance(writes, int):
+            if closed is not None and not step.buffering:
+                output.unplug()  # no epoch was captured, so no replica can exist
+            return writes
+        if not step.trial:
+            self._stats.staged(step.epoch)
+        if closed is not None:
+            self._stats.closed(closed)
+        return e.DiskEpochStaged(step.arena, writes, closed)
+
+    def _ended(self) -> e.GuestEnded | None:
+        return None if (ended := self._domain.ended()) is None else self.guest_ended(ended)
 
     def suspend(self, step: e.SuspendGuest) -> e.PrimaryEvent:
         """Suspend the guest without capturing anything."""
@@ -267,7 +307,7 @@ class Checkpointer:
         """Add the guest's disk writes to the part in `arena`, and return their size in bytes. On failure, undo the
         part, and return an event that describes the failure.
 
-        For a checkpoint, pass its `epoch`, and the number of the write log's epoch that it has `closed`.
+        For a final part, pass its `epoch`, and for a checkpoint also the write log's epoch that it has `closed`.
         """
         if self._disks is None:
             return 0
@@ -301,10 +341,10 @@ class Checkpointer:
         """Bytes that the disk resync has left."""
         return self._disks.to_copy if self._disks else 0
 
-    def part(self, arena: int) -> Sequence[Frame]:
-        """Return the frames to send for the part in `arena`: those of its memory pages, and then of its disk writes."""
-        memory = self._memory.part(arena)
-        return [*memory, *self._disks.frames(arena)] if self._disks else memory
+    def part(self, step: e.SendPart) -> Sequence[Frame]:
+        """Return the frames to send for a part. Its disk writes come first, so that stripping it renumbers none."""
+        memory = () if step.stripped else self._memory.part(step.arena)
+        return [*self._disks.frames(step.arena), *memory] if self._disks else memory
 
     def retain(self, arena: int) -> None:
         """Free the arena of an acked pre-copy part, and retain the part's dirty bits until its epoch is acked. If that

@@ -458,7 +458,7 @@ class _Observer:
         )
 
         def updated(old: Ownership) -> Ownership:
-            if change.state == PrimaryState.PROTECTED:
+            if change.state in (PrimaryState.MIRRORED, PrimaryState.PROTECTED):
                 # A conflicting copy has been discarded, and the replica has all writes from before this engine.
                 return replace(old, conflict=None, unbuffered=self.has_bypassed)
             return replace(old, unbuffered=old.unbuffered or self.has_bypassed)

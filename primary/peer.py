@@ -131,6 +131,7 @@ class SecondaryPeer:
             colo=self.settings.colo,
             network=self.settings.network,
             lossless=self._lossless,
+            mirrors=self._domain.disks is not None,
         )
 
     def leave_backoff(self, backoff: e.Backoff | None) -> None:

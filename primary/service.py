@@ -44,7 +44,7 @@ from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
 from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.sizing import Sizing, budget_of
-from checkpointd.primary.machine.states import REPLICATING
+from checkpointd.primary.machine.states import REPLICATING, UP_TO_DATE
 from checkpointd.primary.memory.capture import MemoryCapture, arena_pages_within, part_bytes
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
 from checkpointd.primary.record import EngineRecord
@@ -94,7 +94,10 @@ MAINTENANCE_INTERVAL_NS = 50_000_000
 PUBLISH_INTERVAL_NS = 200_000_000  # between two snapshots while nothing changes; well below OVERDUE_NS
 
 # The events and instructions of an ordinary epoch. Unless the state changes, they change only counters in the status.
-_ROUTINE = frozenset({e.Tick, e.Checkpoint, e.Staged, e.SendPart, e.Sent, e.Acked, e.ReleaseOutput, e.ClearDirty})
+_ROUTINE = frozenset({
+    e.Tick, e.Checkpoint, e.Staged, e.CaptureDiskEpoch, e.DiskEpochStaged, e.SendPart, e.Sent, e.Acked, e.ReleaseOutput,
+    e.ClearDirty, e.SendMemoryRequest, e.MemoryReported,
+})  # fmt: skip
 
 # An entry of the loop's queue. None: a tick is due.
 _Input = e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | Configuration | BaseException | None
@@ -242,8 +245,12 @@ class PrimaryService:
         self._buffers = BufferDriver(self._machine, self._run_machine, self._memory, sizing, options.run_dir, clock)
         self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, epochs, clock=clock)
         self._fencer = SecondaryFencer(options, info, self._peer, self._control, self._events.put, clock)
-        bulk, compressor = links.bulk(self._control, clock), Compressor(options.compression, clock)
-        self._sender = Sender(bulk, self._events, compressor, lambda: self._control.round_trip_ns, metrics, clock)
+        compressor = Compressor(options.compression, clock)
+        # The digests have their own connection, because disk epochs continue while they arrive.
+        self._sender, self._digest_fetcher = (
+            Sender(bulk, self._events, compressor, lambda: self._control.round_trip_ns, metrics, clock)
+            for bulk in (links.bulk(self._control, clock), links.bulk(self._control, clock))
+        )
         self._scheduling = SchedulerDriver(
             self._machine, self._run_machine, domain, options.run_dir, self._events, clock
         )
@@ -319,12 +326,12 @@ class PrimaryService:
 
     def switchover(self, urgent: bool = False) -> None:
         """Start to move the guest to the secondary's host, unless that is in progress. status() shows the progress.
-        `urgent`: move it even to a slow secondary. Raises OwnershipError if the guest is not protected.
+        `urgent`: move it even to a slow secondary. Raises OwnershipError unless it is mirrored or protected.
         """
         status = self._reporter.snapshot.status
         if status.switching:
             return
-        if status.state != PrimaryState.PROTECTED:
+        if status.state not in UP_TO_DATE:
             raise OwnershipError(f"Nothing was changed. {problems.not_protected(PrimaryState(status.state))}")
         self._switchover_requested = True
         self._events.put(e.SwitchoverRequested(urgent))
@@ -428,10 +435,12 @@ class PrimaryService:
         """
         idle_until = min(self._clock() + max(self._options.heartbeat, self._machine.idle_ns), self._ticked_ns + TICK_NS)
         while True:
-            if self._sender.deadline <= self._clock():
-                self._sender.step()
+            for sender in (self._sender, self._digest_fetcher):
+                if sender.deadline <= self._clock():
+                    sender.step()
             count_at, tick_at = self._count_backlog(), self._tick_at(idle_until)
-            has_event = self._events.wait(self._clock.seconds_until(min(tick_at, count_at, self._sender.deadline)))
+            step_at = min(self._sender.deadline, self._digest_fetcher.deadline)
+            has_event = self._events.wait(self._clock.seconds_until(min(tick_at, count_at, step_at)))
             now = self._clock()
             if not has_event:
                 if now >= tick_at:
@@ -495,6 +504,7 @@ class PrimaryService:
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, ReplicaDigests):
+            self._digest_fetcher.discard()
             self._checkpointer.set_replica_digests(event)
             event = e.DigestsReceived()
         self._progress += 1
@@ -566,7 +576,8 @@ class PrimaryService:
                 self._has_changed = True
             if self._disk_capture:
                 suspending = e.Checkpoint in kinds or e.SuspendGuest in kinds
-                self._disk_capture.set_backpressure(enabled=self._machine.backpressure, suspending=suspending)
+                enabled, limit = self._machine.backpressure, self._machine.write_limit
+                self._disk_capture.set_backpressure(enabled=enabled, suspending=suspending, limit=limit)
             result = None
             for step in instructions:
                 assert result is None, "an instruction with an immediate result must be the last of its batch"
@@ -599,6 +610,10 @@ class PrimaryService:
                 if isinstance(result, e.Staged):
                     self._colo.staged(step.epoch, result)
                 return result
+            case e.CaptureDiskEpoch():
+                self._scheduling.before_pause()
+                self._scheduling.after_pause()  # there is no pause, so the capture counts as CPU time
+                return self._checkpointer.disk_epoch(step)
             case e.SuspendGuest():
                 return self._checkpointer.suspend(step)
             case e.CaptureDisks():
@@ -609,8 +624,8 @@ class PrimaryService:
                 staged = self._checkpointer.precopy(step)
                 self._observer.on_progress(self._stats.copied, self._domain.info.ram_pages)
                 return staged
-            case e.SendPart(arena):
-                self._sender.send(self._peer.session, step, self._checkpointer.part(arena))
+            case e.SendPart():
+                self._sender.send(self._peer.session, step, self._checkpointer.part(step))
             case e.AbortSend(epoch, part):
                 self._sender.abort_part(epoch, part)
             case e.RetainDirty(arena):
@@ -629,6 +644,7 @@ class PrimaryService:
                 failpoints.point("primary.after-release")
             case e.DiscardInFlight():
                 self._sender.discard()
+                self._digest_fetcher.discard()
                 self._checkpointer.requeue_all()
                 self._stats.discarded()
             case e.NewSession():
@@ -636,15 +652,26 @@ class PrimaryService:
                 self._memory.key = self._peer.session.key
                 self._send_hello()
             case e.StartFullSync(peer_empty):
-                ack = self._peer.hello_ack
-                self._checkpointer.start_full_sync(ack.disks if ack else None, peer_empty=peer_empty)
+                self._execute(e.StartDiskSync())
+                self._execute(e.StartMemorySync(peer_empty))
+            case e.StartDiskSync():
+                self._checkpointer.start_disk_sync(ack.disks if (ack := self._peer.hello_ack) else None)
+            case e.StartMemorySync(peer_empty):
+                self._checkpointer.start_memory_sync(peer_empty=peer_empty)
+            case e.EndMemorySync(reconnect, for_good):
+                self._digest_fetcher.discard()
+                if reconnect:
+                    self._sender.discard()
+                self._checkpointer.end_memory_sync(for_good=for_good)
             case e.FetchDigests():
-                self._sender.fetch_digests(self._peer.session, self._domain.info.nr_pfns)
+                self._digest_fetcher.fetch_digests(self._peer.session, self._domain.info.nr_pfns)
             case e.UnplugOutput(reason):
                 self._unplug(reason)
             case e.SendHello(resume):
                 self._send_hello(resume=resume)
-            case e.QueryMissing() | e.SendInvalidate() | e.SendEnd() | e.SendSwitchoverRequest():
+            case (
+                e.QueryMissing() | e.SendInvalidate() | e.SendEnd() | e.SendSwitchoverRequest() | e.SendMemoryRequest()
+            ):
                 self._control.send(translation.to_message(step, self._domain.info.uuid))
             case e.ProbeGuest():
                 return e.GuestProbed(alive=self._domain.is_alive(), ended=self._domain.ended() is not None)
@@ -759,7 +786,7 @@ class PrimaryService:
 
     def _run_periodic_work(self, now: int) -> None:
         machine, reporter = self._machine, self._reporter
-        self._sender.allowance_ns = machine.allowance_ns
+        self._sender.allowance_ns = self._digest_fetcher.allowance_ns = machine.allowance_ns
         self._control.set_peer_timeout(machine.peer_timeout_ns)
         self._update_fitness()
         if self._exit_status is None:
@@ -787,7 +814,7 @@ class PrimaryService:
         self._checkpointer.maintain()
         self._scheduling.maintain()
         self._buffers.maintain()
-        if machine.state is PrimaryState.PROTECTED and (
+        if machine.state in UP_TO_DATE and (
             found := self._checkpointer.scrub(self._record, output_waiting=machine.scheduler.output_waiting)
         ):
             self.handle(found)
@@ -847,6 +874,7 @@ class PrimaryService:
         self._buffers.close()
         self._sync.close()
         self._sender.discard()
+        self._digest_fetcher.discard()
         if self._storage is not None:
             self._storage.close()
         if self._comparer is not None:

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import LatencyLimit, PrimaryDiskStatus, PrimaryStatus, ScrubStatus
 from checkpointd.daemon.units import format_size
 from checkpointd.native import CaptureResult
+from checkpointd.primary.machine.states import UP_TO_DATE
 from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.util.clock import MONOTONIC, Clock
 
@@ -173,7 +173,7 @@ class PrimaryStats:
             overhead=pause_share + cpu_share,
             pause_share=pause_share,
             latency_ns=latency_ns,
-            latency_limit=limit if status.state is PrimaryState.PROTECTED else None,
+            latency_limit=limit if status.state in UP_TO_DATE else None,
             epoch_age_ns=None if acked_of is None else now - acked_of,
             pause_p50_ns=pauses[len(pauses) // 2] if pauses else None,
             pause_p99_ns=pauses[len(pauses) * 99 // 100] if pauses else None,

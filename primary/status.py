@@ -199,7 +199,8 @@ class EngineReporter:
         self._capture_problem = (
             problems.capture_failed(epoch, result.error) if isinstance(result, e.StageFailed) else None
         )
-        if self._machine.acked_epoch is None and (problem := self._capture_problem or self._machine.suspend_problem):
+        is_sync = self._machine.acked_epoch is None or self._machine.state is PrimaryState.MIRRORED
+        if is_sync and (problem := self._capture_problem or self._machine.suspend_problem):
             self._last_failure = Failure(self._clock(), problem)
 
     def on_storage_checked(self, stall: Stall | None) -> None:
@@ -227,7 +228,7 @@ class EngineReporter:
         In this order, `checkpointd status` is never older than the log or the history.
         """
         before, machine = self.snapshot.status, self._machine
-        if machine.state is PrimaryState.PROTECTED:
+        if machine.state is PrimaryState.PROTECTED or (machine.state is PrimaryState.MIRRORED and not machine.reason):
             self._last_failure = None
         elif before.state is PrimaryState.SYNCING and machine.state in _AFTER_FAILED_SYNC and machine.reason:
             self._last_failure = Failure(self._clock(), machine.reason)
@@ -259,7 +260,7 @@ class EngineReporter:
     def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
         machine, options, info = self._machine, self._options, self._domain.info
         since = previous.status.since if previous and previous.status.state == machine.state else time.time()
-        colo = self._colo.status()
+        colo, state = self._colo.status(), machine.state
         throttle = machine.flow.status(self._clock())
         status = PrimaryStatus(
             uuid=info.uuid,
@@ -268,7 +269,9 @@ class EngineReporter:
             hypervisor=info.hypervisor,
             state=machine.state,
             since=since,
-            reason=machine.shortfall or machine.reason,
+            reason=machine.shortfall or (state is PrimaryState.MIRRORED and machine.suspend_problem) or machine.reason,
+            mode=options.mode or "remus",
+            memory_problem=machine.policy.memory_problem,
             last_failure=self._last_failure,
             not_ready=self._readiness(since, colo),
             peer=options.secondary.host,

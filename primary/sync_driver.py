@@ -18,6 +18,7 @@ from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import SyncStatus
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.full_sync import FullSync
+from checkpointd.primary.machine.states import REPLICATING
 from checkpointd.primary.slot_table import SlotTable
 from checkpointd.util.clock import Clock
 from checkpointd.util.threads import JobThread
@@ -27,6 +28,7 @@ NAME: Final = "syncs"
 SLOT: Final = struct.Struct("=q36sQ???")  # the time, the guest's UUID, and the fields of its SyncRequest
 PERIOD_NS: Final = 500_000_000  # between two requests; the link is idle for up to this long between two syncs
 CLOSE_WAIT: Final = 0.2  # s after which close() abandons a thread that hangs in the file system
+_SYNC_STATES: Final = (PrimaryState.SYNCING, PrimaryState.MIRRORED)
 _LEAVE: Final = SyncRequest(0)
 
 
@@ -73,7 +75,7 @@ class SyncDriver:
         self._ahead = 0, 0  # on this host, and on the secondary
 
     def status(self) -> SyncStatus | None:
-        status = self._sync.status(self._clock()) if self._machine.state is PrimaryState.SYNCING else None
+        status = self._sync.status(self._clock()) if self._machine.state in _SYNC_STATES else None
         return status and replace(status, ahead_on_owner=self._ahead[0], ahead_on_standby=self._ahead[1])
 
     def on_grant(self, grant: SyncGrant) -> None:
@@ -128,7 +130,7 @@ class SyncDriver:
 
     def _publish(self, local: SyncRequest, remote: SyncRequest, now: int) -> None:
         self._call.start(partial(self._exchange, local, now))
-        if self._machine.state in (PrimaryState.SYNCING, PrimaryState.PROTECTED):
+        if self._machine.state in REPLICATING:
             self._send(remote)
 
     def _exchange(self, request: SyncRequest, now: int) -> None:

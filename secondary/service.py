@@ -82,6 +82,7 @@ log = logging.getLogger(__name__)
 
 # The primary retries after these refusals, so that it releases any blocked output, and `status` has the remedy.
 _INCOMPATIBLE = ("cpu-features-missing", "peer-version-older")
+_MEMORY_ONLY = (*_INCOMPATIBLE, "peer-machine-differs", "insufficient-memory")
 TICK_NS = 50_000_000
 MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 # ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
@@ -538,6 +539,8 @@ class SecondaryService:
                 return
             if problem and problem.code == "insufficient-memory" and self._drills.release_memory(info.name):
                 return  # the engine repeats it
+            if problem and hello.mirrors and problem.code in _MEMORY_ONLY:
+                problem = None  # the disks are still replicated, and MEMORY_REQUEST gets this problem
             # The primary of an earlier session may have blocked output. It must unblock that and retry, not exit.
             retried = (*_INCOMPATIBLE, "insufficient-memory") if record.is_standby else _INCOMPATIBLE
             if problem and not (problem.code in retried and idle):

@@ -52,7 +52,7 @@ HEARTBEATS_MISSED = 3
 ROUND_TRIPS_LOST = 3
 CHECKPOINT_BUFFERS = 2  # arenas: one is filled while the other is sent
 # ns, by --mode. A Remus failover loses up to this much of the guest's work. A secondary VM repeats that work.
-DEFAULT_MAX_INTERVAL = {"remus": 1_000_000_000, "colo": 10_000_000_000}
+DEFAULT_MAX_INTERVAL = {"remus": 1_000_000_000, "colo": 10_000_000_000, "disks": 1_000_000_000}
 BASE_INTERVAL = 100_000_000  # ns; without --interval, the interval of a guest whose budget is spent
 DEFAULT_MAX_OVERHEAD = 0.75  # of one CPU; the consecutive checkpoints of one busy guest cost about this much
 
@@ -175,10 +175,11 @@ class PrimaryOptions(CommonOptions):
         "address of the secondary; for redundant links, its IP addresses in order of preference",
     )
     mode: str | None = setting(
-        choice("remus", "colo"),
+        choice("remus", "colo", "disks"),
         "",
         "remus: network output waits for the next checkpoint; colo: the secondary also runs the guest, and output "
         "leaves as soon as both have produced it. COLO falls back to Remus while that is faster. "
+        "disks: only the disks are replicated, and the guest reboots in a failover. "
         "By default remus; after a failover or a switchover, the mode that the guest had on the other host",
         reloadable=True,
     )
@@ -337,7 +338,7 @@ class PrimaryOptions(CommonOptions):
 
     @property
     def effective_max_interval(self) -> int:
-        """The value of --max-interval in ns, or if it is unset, the default for --mode (Remus or COLO)."""
+        """The value of --max-interval in ns, or if it is unset, the default for --mode."""
         return self.max_interval or DEFAULT_MAX_INTERVAL[self.mode or "remus"]
 
     @property

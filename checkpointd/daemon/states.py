@@ -10,6 +10,7 @@ from typing import Final, TypeAlias
 class PrimaryState(StrEnum):
     CONNECTING = "connecting"  # the secondary has not accepted the new session yet
     SYNCING = "syncing"  # the secondary has no epoch of this session, or only an outdated one
+    MIRRORED = "mirrored"  # the secondary's disks have every confirmed write, so it can boot the guest
     PROTECTED = "protected"  # the secondary can run the guest from a recent epoch
     DISCONNECTED = "disconnected"  # heartbeats or acks have timed out: nothing is sent, and output stays buffered
     INVALIDATING = "invalidating"  # the secondary is invalidating its replica; a new session follows
@@ -53,6 +54,7 @@ class GuestState(StrEnum):
     UNKNOWN = "unknown"  # recent evidence from one of its hosts is missing
     UNPROTECTED = "unprotected"  # the guest would not survive the loss of a host
     SYNCING = "syncing"  # the guest runs, and is being copied to its standby
+    MIRRORED = "mirrored"  # the guest serves, and the loss of its host would cost a reboot, but no confirmed write
     PROTECTED = "protected"  # the guest serves, and would survive the loss of either host
     STOPPED = "stopped"  # the guest was shut down
 
@@ -61,6 +63,7 @@ class GuestState(StrEnum):
 GUEST_STATES: Final[dict[RoleState, GuestState]] = {
     PrimaryState.CONNECTING: GuestState.UNPROTECTED,
     PrimaryState.SYNCING: GuestState.SYNCING,
+    PrimaryState.MIRRORED: GuestState.MIRRORED,
     PrimaryState.PROTECTED: GuestState.PROTECTED,
     PrimaryState.DISCONNECTED: GuestState.BLOCKED,
     PrimaryState.INVALIDATING: GuestState.UNPROTECTED,

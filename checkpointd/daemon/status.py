@@ -335,6 +335,8 @@ class PrimaryStatus(GuestStatus):
     state: PrimaryState  # one of the primary's states
     role: Literal["primary"] = "primary"  # `primary`
     hypervisor: str = ""  # `xen` or `embedded`
+    mode: str = "remus"  # `--mode`; with `disks`, the state `mirrored` is the guest's chosen level
+    memory_problem: Problem | None = None  # why this type of guest can only be mirrored, and so cannot move live
     unsafe: tuple[Problem, ...] = ()  # the options and conditions that make this primary unsafe
     epoch: int = 0  # the epoch in progress, which the next checkpoint ends
     interval_ns: int | None = None  # the checkpoint interval; without `--interval`, output ends it early
@@ -443,7 +445,7 @@ class ReplicaStatus(GuestStatus):
     host_dir: str = ""  # the directory with the guest's ownership record and disk journal
     replica_domid: int | None = None  # the paused domain whose memory is the replica; null if there is none
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
-    copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` of a lost VM; null without a replica
+    copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` for a boot; null without a replica
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
     never_acked: bool = False  # whether this process has acknowledged no epoch of the guest, in any session
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.native.library import ffi, lib
+from checkpointd.native.output import close_epoch
 from checkpointd.util.errors import NativeError
 
 if TYPE_CHECKING:
@@ -142,19 +143,21 @@ class WriteLog:
         """Address of the uint64_t flag that is set while disk writes wait for space in the log, valid until close()."""
         return int(ffi.cast("uintptr_t", ffi.addressof(self._state, "waiting")))
 
-    def renew_backpressure(self, *, suspending: bool = False) -> None:
+    def renew_backpressure(self, *, suspending: bool = False, mirror_limit: int | None = None) -> None:
         """Make the guest's writes wait when the log is nearly full, so that it does not overflow. Expires after
         LEASE_TIMEOUT s. `suspending`: leave room for the writes in flight, which must complete before a suspend.
+        `mirror_limit`: a lower limit in bytes, half of which requests an epoch.
         """
         limit = self.ring_bytes * SOFT_LIMIT
         if suspending:
             limit = max(limit, self.used + self.ring_bytes * SUSPEND_RESERVE)
         self._state.soft_limit = round(limit)
+        self._state.mirror_limit = 0 if suspending else min(mirror_limit or 0, round(limit))
         self._state.lease_end_ns = time.monotonic_ns() + round(LEASE_TIMEOUT * 1e9)
 
     def end_backpressure(self) -> None:
         """Stop making the guest's writes wait for space. A full log then overflows."""
-        self._state.lease_end_ns = 0
+        self._state.lease_end_ns = self._state.mirror_limit = 0
 
     def start(self) -> None:
         """Discard all records and start logging the guest's writes. Raises NativeError if the logging process hangs."""
@@ -166,10 +169,7 @@ class WriteLog:
 
     def close_epoch(self) -> int:
         """End the log's current epoch without pausing the guest, and return its number. Later writes go to the next."""
-        closed = ffi.new("uint64_t *")
-        table = lib.ck_write_log_output(self._log)
-        table.close(table.self, closed)
-        return int(closed[0])
+        return close_epoch(self.table)
 
     def take(self, closed: int) -> tuple[list[memoryview], int]:
         """Return the records of the epochs up to number `closed` that no earlier call has returned, and a position to

@@ -97,6 +97,7 @@ ProblemCode: TypeAlias = (
     ], "Secondary refuses the guest"]
     | Annotated[Literal["no-primary"], "Secondary is waiting"]
     | Annotated[Literal[
+        "memory-sync",
         "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow", "replica-dropped", "out-of-space",
         "no-consistent-replica", "peer-shutting-down", "output-delay-exceeded",
     ], "Sync in progress"]

@@ -27,6 +27,7 @@ from checkpointd.wire.sockets import (
     monitored_dealer,
     next_event_with_value,
     receive_message,
+    reset_at_close,
     send_message,
     tcp_bytes,
 )
@@ -175,6 +176,8 @@ class BulkLink:
 
     def close(self) -> None:
         """Close the connection. Messages in flight may be lost. maintain() reconnects."""
+        if self.unconfirmed and not (self.problem or self._is_lost()):  # they would delay the next connection
+            reset_at_close(self._fd)
         self._sockets.close()
         self._socket = self._monitor = None
         self._pending.clear()
@@ -211,6 +214,7 @@ class BulkLink:
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self.problem = None
             elif event == zmq.EVENT_DISCONNECTED and not self.problem:
+                self._fd = -1  # its number may be reused
                 return True
             elif event not in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CONNECT_RETRIED):  # these would hide the actual cause
                 self.problem = self._diagnoser.diagnose(event, self._clock()) or self.problem

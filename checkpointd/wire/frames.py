@@ -36,6 +36,8 @@ U64_MAX: Final = (1 << 64) - 1
 
 _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
+_STRIPPED: Final = 2  # further flags in the payload of PART_END
+_TRIAL: Final = 4
 _OUTPUT_ACK: Final = struct.Struct("<QQ")
 AUDIT_ENTRY: Final = struct.Struct("<Q16s")  # pfn, digest of its page under the session's key
 UNCHANGED_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
@@ -83,6 +85,7 @@ class Kind(IntEnum):
     SYNC_REQUEST = 0x0D
     LEARNER_HELLO = 0x0E
     SYNC_POINT = 0x0F
+    MEMORY_REQUEST = 0x10
     HOLES_REQUEST = 0x1F
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
@@ -104,6 +107,7 @@ class Kind(IntEnum):
     SYNC_GRANT = 0x50
     NO_REPLICA = 0x51
     LEARNER_ACK = 0x52
+    MEMORY_REPORT = 0x53
     HOLES_REPLY = 0x5F
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
@@ -208,6 +212,7 @@ _SHAPES: Final = {
     Kind.HANDOVER: _json("epoch"),
     Kind.COLO_REQUEST: _json(),
     Kind.CONTENT_REPLY: _json(),
+    Kind.MEMORY_REQUEST: _json(),
     Kind.SETTINGS: _json(),
     Kind.SYNC_REQUEST: _json(),
     Kind.LEARNER_HELLO: _json(),
@@ -226,6 +231,7 @@ _SHAPES: Final = {
     Kind.SWITCHOVER_REPLY: _json(),
     Kind.HANDOVER_REPLY: _json(),
     Kind.COLO_REPORT: _json(),
+    Kind.MEMORY_REPORT: _json(),
     Kind.SYNC_GRANT: _json(),
     Kind.NO_REPLICA: _shape(),
     Kind.LEARNER_ACK: _json(),
@@ -425,9 +431,13 @@ class PartEnd:
     frames: int  # how many frames the part has before PART_END
     final: bool  # this part ends the epoch
     nbytes: int  # total payload of those frames; a compressed one counts with its uncompressed length
+    # Only in a session with disk epochs:
+    stripped: bool = False  # the part has lost its memory, which was in the frames from `frames` on
+    trial: bool = False  # output does not wait for this disk epoch, so the guest must not be booted from it
 
     def pack(self) -> bytes:
-        return _PART_END.pack(self.frames, FLAG if self.final else 0, self.nbytes)
+        flags = FLAG * self.final | _STRIPPED * self.stripped | _TRIAL * self.trial
+        return _PART_END.pack(self.frames, flags, self.nbytes)
 
     @classmethod
     def unpack(cls, header: Header, payload: BytesLike) -> PartEnd:
@@ -435,13 +445,13 @@ class PartEnd:
         if memoryview(payload).nbytes != _PART_END.size:
             raise FrameError("length", f"of PART_END is not {_PART_END.size}")
         frames, flags, nbytes = _PART_END.unpack(payload)
-        if flags > FLAG:
-            raise FrameError("flags of PART_END", f"is {flags:#x}: bits 31-1 must be 0")
+        if flags > FLAG | _STRIPPED | _TRIAL:
+            raise FrameError("flags of PART_END", f"is {flags:#x}: bits 31-3 must be 0")
         if frames != header.sequence:
             raise FrameError("frames", f"is {frames}, but PART_END has sequence {header.sequence}")
         if nbytes > frames * BULK_PAYLOAD_MAX:
             raise FrameError("nbytes", f"is {nbytes}, more than {frames} frames can hold")
-        return cls(frames, bool(flags), nbytes)
+        return cls(frames, bool(flags & FLAG), nbytes, bool(flags & _STRIPPED), bool(flags & _TRIAL))
 
 
 @dataclass(frozen=True, slots=True)

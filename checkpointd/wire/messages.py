@@ -211,6 +211,7 @@ class Hello:
     _: KW_ONLY
     awaits_storage: bool = False  # as in PrimaryStatus, when this message is sent
     lossless: bool = False  # no --unsafe option lets output or disk writes bypass replication
+    mirrors: bool = False  # the session may have disk epochs, and then replicates memory only after a MemoryRequest
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
         return f"Hello({self.info.uuid}, session={self.session:#x}, term={self.term})"
@@ -346,6 +347,17 @@ class ColoRequest:
 
 @serializable
 @dataclass(frozen=True, slots=True)
+class MemoryRequest:
+    """Asks the secondary to prepare a replica of the guest's memory, or to free it. It is repeated, and gets a
+    MemoryReport once the replica is ready or has failed.
+    """
+
+    attempt: Count  # grows with each sync of the memory in this session; 0: there was none
+    wanted: bool  # False: the primary sends only disk epochs until the next attempt
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
 class Settings:
     """Updates the options that the primary has sent in its Hello, after a reload. It is repeated, and has no reply."""
 
@@ -467,6 +479,8 @@ class HelloAck:
     secondary: HostIdentity
     disks: SyncedDisks | None = None  # None: the guest has none
     peer_timeout_ns: Count = 0  # the secondary's --peer-timeout, which limits the primary's --heartbeat; 0: not known
+    mirrors: bool = False  # as in the Hello
+    has_memory: bool = True  # `replica_epoch` is a checkpoint, and not a disk epoch
 
 
 @serializable
@@ -670,6 +684,16 @@ class ColoReport:
     lost: bool = False
 
 
+@serializable
+@dataclass(frozen=True, slots=True)
+class MemoryReport:
+    """Reports that the secondary accepts the pages of an attempt, or that it no longer does."""
+
+    attempt: Positive
+    has_image: bool = False  # as in HelloAck
+    problem: _Problem | None = None  # why the attempt has ended; the secondary then commits only the disk writes
+
+
 class FenceStatus(StrEnum):
     """Whether the secondary could fence the host that sent a CheckRequest."""
 
@@ -726,6 +750,7 @@ FromPrimary: TypeAlias = (
     | SwitchoverRequest
     | Handover
     | ColoRequest
+    | MemoryRequest
     | Settings
     | SyncRequest
     | LearnerHello
@@ -750,6 +775,7 @@ FromSecondary: TypeAlias = (
     | SwitchoverReply
     | HandoverReply
     | ColoReport
+    | MemoryReport
     | SyncGrant
     | LearnerAck
 )
@@ -770,6 +796,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.SWITCHOVER_REQUEST: SwitchoverRequest,
     Kind.HANDOVER: Handover,
     Kind.COLO_REQUEST: ColoRequest,
+    Kind.MEMORY_REQUEST: MemoryRequest,
     Kind.SETTINGS: Settings,
     Kind.SYNC_REQUEST: SyncRequest,
     Kind.LEARNER_HELLO: LearnerHello,
@@ -791,6 +818,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.SWITCHOVER_REPLY: SwitchoverReply,
     Kind.HANDOVER_REPLY: HandoverReply,
     Kind.COLO_REPORT: ColoReport,
+    Kind.MEMORY_REPORT: MemoryReport,
     Kind.SYNC_GRANT: SyncGrant,
     Kind.NO_REPLICA: NoReplica,
     Kind.LEARNER_ACK: LearnerAck,

@@ -260,17 +260,27 @@ class TcpBytes(NamedTuple):
     received: int = 0
 
 
+@contextmanager
+def _borrowed(fd: int) -> Iterator[os_socket.socket]:
+    """Yield a socket object for a connection that libzmq owns, and leave it open. Raises OSError and ValueError."""
+    borrowed = os_socket.socket(os_socket.AF_INET, os_socket.SOCK_STREAM, 0, fd)
+    try:
+        yield borrowed
+    finally:
+        borrowed.detach()
+
+
 def tcp_bytes(fd: int) -> TcpBytes | None:
     """Return the counters of a connection that libzmq owns. None: libzmq has closed `fd`."""
-    with suppress(OSError, ValueError, struct.error):
-        borrowed = os_socket.socket(os_socket.AF_INET, os_socket.SOCK_STREAM, 0, fd)
-        try:
-            return TcpBytes(
-                *_TCP_INFO.unpack(borrowed.getsockopt(os_socket.SOL_TCP, os_socket.TCP_INFO, _TCP_INFO.size))
-            )
-        finally:
-            borrowed.detach()
+    with suppress(OSError, ValueError, struct.error), _borrowed(fd) as borrowed:
+        return TcpBytes(*_TCP_INFO.unpack(borrowed.getsockopt(os_socket.SOL_TCP, os_socket.TCP_INFO, _TCP_INFO.size)))
     return None
+
+
+def reset_at_close(fd: int) -> None:
+    """Make the kernel drop the unsent data of a connection that libzmq owns when that is closed."""
+    with suppress(OSError, ValueError), _borrowed(fd) as borrowed:
+        borrowed.setsockopt(os_socket.SOL_SOCKET, os_socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 def _common(socket: Socket, keys: KeyPair, traffic: Traffic, handshake_ms: int) -> None:

@@ -41,11 +41,15 @@ class AddedField(NamedTuple):
 
 
 # A release supports its own version and the one before it. 17 is the first that can be negotiated.
-SUPPORTED = VersionRange(17, 17)
+SUPPORTED = VersionRange(17, 18)
 # What the versions after SUPPORTED.oldest have added. Remove an entry when all supported versions have it.
 # The first version that has each Kind, by name.
-ADDED_KINDS: dict[str, int] = {}
-ADDED_FIELDS: list[AddedField] = []
+ADDED_KINDS = {"MEMORY_REQUEST": 18, "MEMORY_REPORT": 18}
+ADDED_FIELDS = [
+    AddedField(18, "HELLO", ("mirrors",), assumed=False),
+    AddedField(18, "HELLO_ACK", ("mirrors",), assumed=False),
+    AddedField(18, "HELLO_ACK", ("has_memory",), assumed=True),
+]
 
 
 class IncompatibleVersionError(WireError):

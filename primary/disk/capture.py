@@ -115,13 +115,14 @@ class DiskCapture:
     def is_half_full(self) -> bool:
         return self._write_log.used > self._write_log.ring_bytes // 2
 
-    def set_backpressure(self, *, enabled: bool, suspending: bool) -> None:
+    def set_backpressure(self, *, enabled: bool, suspending: bool, limit: int | None = None) -> None:
         """Set whether the guest's writes wait for space in a full write log. Repeat the call, or the setting expires.
 
         `suspending`: allow some further writes, because the guest cannot suspend until they complete.
+        `limit`: the bytes of unacknowledged writes at which the log counts as full; None: most of its size.
         """
         if enabled:
-            self._write_log.renew_backpressure(suspending=suspending)
+            self._write_log.renew_backpressure(suspending=suspending, mirror_limit=limit)
         else:
             self._write_log.end_backpressure()
 
@@ -186,7 +187,7 @@ class DiskCapture:
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
         """Turn all writes so far into frames for the part in `arena`, and return their size in bytes.
 
-        For an epoch's final part, pass its `epoch` and the write log epoch that its checkpoint has `closed`. Raises
+        For an epoch's final part, pass its `epoch` and the write log epoch that any checkpoint has `closed`. Raises
         WriteLogOverflowError, or NativeError if the NBD server has stalled; the next call then takes all writes.
         """
         idle = not self._resync.left  # read first, so that the epoch has all records of a completed copy

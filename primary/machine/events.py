@@ -1,7 +1,7 @@
 """The inputs (events) and outputs (instructions) of the primary's state machine.
 
-A *part* is the content of one arena: a pre-copy iteration, a batch of disk writes, or the checkpoint that ends an
-epoch. Times are nanoseconds of the driver's monotonic clock.
+A *part* is the content of one arena: a pre-copy iteration, a batch of disk writes, or the checkpoint or the disk
+writes that end an epoch. Times are nanoseconds of the driver's monotonic clock.
 """
 
 from __future__ import annotations
@@ -93,6 +93,8 @@ class HelloAcked:
     has_replica: bool = True  # the secondary has an epoch from which it could run the guest
     last_epoch: int = 0  # the highest epoch number that the secondary has seen; numbering continues above it
     replica_epoch: int | None = None  # with `has_replica`: that epoch
+    mirrors: bool = False  # the session may have disk epochs
+    has_memory: bool = True  # with `has_replica`: that is a checkpoint, and not a disk epoch
     backoff: Backoff | None = None  # without `same_process`: what an earlier engine has left for this process
 
 
@@ -103,6 +105,24 @@ class RefusedReceived:
     code: str
     text: str
     term: int = 0  # the latest term known to the secondary
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryReported:
+    """The secondary accepts the pages of an attempt, or has given it up because of `problem`."""
+
+    attempt: int
+    has_image: bool = False  # as in HelloAcked
+    problem: Problem | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DiskEpochStaged:
+    """A disk epoch was captured, and can be sent. Result of CaptureDiskEpoch."""
+
+    arena: int
+    writes: int = 0  # bytes
+    closed: int | None = None  # the output epoch that it has closed, if any
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,7 +458,7 @@ ProtectionEvent = (
     | SendFailed | Acked | FramesMissing | Deferred | ReplicaRejected | ReplicaDropped | NoReplicaReceived
     | InvalidatedReceived | PeerShutdownRequested | GuestEnded | GuestProbed | Unprotectable | StopRequested
     | SwitchoverRequested | SwitchoverAnswered | HandoverStored | HandoverNotStored | HandoverPending
-    | HandoverCompleted | HandoverDeclined | StandaloneForced
+    | HandoverCompleted | HandoverDeclined | StandaloneForced | MemoryReported | DiskEpochStaged
 )  # fmt: skip
 PrimaryEvent = (
     Measurement | ProtectionEvent | DetachRequested | PolicyChanged | FenceDelayChanged | FitnessChanged
@@ -468,6 +488,34 @@ class StartFullSync:
 
 
 @dataclass(frozen=True, slots=True)
+class StartDiskSync:
+    """Start the sync of the disks, in a session with disk epochs. Always follows DiscardInFlight."""
+
+
+@dataclass(frozen=True, slots=True)
+class SendMemoryRequest:
+    """Ask the secondary to prepare a replica of the memory for `attempt`, or to free it. Result: MemoryReported."""
+
+    attempt: int
+    wanted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StartMemorySync:
+    """Mark every page as pending, and clear the delta cache. No part with pages is in flight."""
+
+    peer_empty: bool = False  # as in StartFullSync
+
+
+@dataclass(frozen=True, slots=True)
+class EndMemorySync:
+    """Stop fetching digests. The dirty pages no longer matter, because the next attempt starts with all pages."""
+
+    reconnect: bool  # drop what the bulk connection has queued, because the parts in flight are sent again, stripped
+    for_good: bool  # no attempt follows soon, so the dirty log is not needed
+
+
+@dataclass(frozen=True, slots=True)
 class FetchDigests:
     """Request the digests of the secondary's pages. Result: DigestsReceived."""
 
@@ -481,6 +529,20 @@ class CaptureDisks:
     part: int
     start_resync: bool = False  # start a disk resync first; no part is in flight
     max_copy: int = field(default=0, compare=False)  # bytes that the resync may copy for the next part; 0: any
+
+
+@dataclass(frozen=True, slots=True)
+class CaptureDiskEpoch:
+    """End the epoch without suspending the guest: close the output buffer's epoch, and then stage the disk writes.
+    Result: DiskEpochStaged, WriteLogOverflow or StageFailed.
+    """
+
+    arena: int
+    epoch: int
+    part: int
+    _: KW_ONLY
+    buffering: bool = False  # output is already buffered
+    trial: bool = False  # do not start to buffer output
 
 
 @dataclass(frozen=True, slots=True)
@@ -535,6 +597,9 @@ class SendPart:
     part: int
     final: bool  # the part ends its epoch
     ranges: tuple[tuple[int, int], ...] | None = None  # [first, last] sequence numbers; None: all frames
+    _: KW_ONLY
+    stripped: bool = False  # send only the disk writes
+    trial: bool = False  # as in CaptureDiskEpoch
 
 
 @dataclass(frozen=True, slots=True)
@@ -688,13 +753,17 @@ class Exit:
 
 
 # The instructions that only send a control message (translation.py).
-Request = QueryMissing | SendInvalidate | SendEnd | SendSwitchoverRequest | SendHandover
+Request = QueryMissing | SendInvalidate | SendEnd | SendSwitchoverRequest | SendHandover | SendMemoryRequest
 Instruction = (
     Request
     | SendHello
     | NewSession
     | StartFullSync
+    | StartDiskSync
+    | StartMemorySync
+    | EndMemorySync
     | FetchDigests
+    | CaptureDiskEpoch
     | CaptureDisks
     | Precopy
     | SuspendGuest

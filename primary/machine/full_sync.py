@@ -55,8 +55,13 @@ class FullSync:
 
     def start(self, ram_pages: int, *, peer_empty: bool) -> None:
         """Reset the progress for a new session's sync of `ram_pages`. `peer_empty`: the secondary has none of them."""
-        self.has_begun, self._share = False, float(peer_empty)
-        self._disk_left, self._memory_left = 0, ram_pages * PAGE_SIZE
+        self.has_begun, self._disk_left = False, 0
+        self.start_memory(ram_pages, peer_empty=peer_empty)
+
+    def start_memory(self, ram_pages: int, *, peer_empty: bool) -> None:
+        """Reset only the progress of the memory. The arguments are those of start()."""
+        self.has_begun &= self._disk_left > 0
+        self._share, self._memory_left = float(peer_empty), ram_pages * PAGE_SIZE
         self._scanned = self._staged = 0
         self._start_over()
 

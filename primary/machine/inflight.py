@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass
 
 from checkpointd.primary.machine.events import AbortSend, QueryMissing, SendPart
@@ -19,6 +20,10 @@ class InFlightPart:
     closed: int | None  # the output epoch that its checkpoint has closed, if any
     staged_ns: int
     _: KW_ONLY
+    has_memory: bool = True  # it is a checkpoint or a pre-copy part, and is not stripped
+    is_stripped: bool = False  # see InFlightParts.strip()
+    is_trial: bool = False  # as in CaptureDiskEpoch
+    writes: int = 0  # bytes of its disk writes
     sent: bool = False  # SendPart has been issued
     delivered: bool = False  # all frames have arrived, or sending has failed; cleared by a retransmission
     queried_ns: int = 0  # when the part was last sent or queried
@@ -33,7 +38,13 @@ class InFlightPart:
         self.sent = True
         self.delivered = False
         self.queried_ns = now
-        return SendPart(self.arena, self.epoch, self.part, self.final, ranges)
+        return SendPart(
+            self.arena, self.epoch, self.part, self.final, ranges, stripped=self.is_stripped, trial=self.is_trial
+        )
+
+    def unsend(self) -> None:
+        """Record that the secondary has none of this part, so that it is sent again in its turn."""
+        self.sent, self.delivered, self.delivered_ns, self.has_arrived = False, False, 0, False
 
     def restart_timers(self, now: int) -> None:
         """Restart this part's ack timeout, and the wait before the secondary is queried for its missing frames."""
@@ -80,6 +91,9 @@ class InFlightParts:
 
     def __len__(self) -> int:
         return len(self._queue)
+
+    def __iter__(self) -> Iterator[InFlightPart]:
+        return iter(self._queue)
 
     @property
     def head(self) -> InFlightPart | None:
@@ -138,7 +152,7 @@ class InFlightParts:
         if head is None or head is not self.head or not head.delivered:
             return None
         for later in [*self._queue][1:]:  # the secondary has dropped its frames
-            later.sent, later.delivered, later.delivered_ns, later.has_arrived = False, False, 0, False
+            later.unsend()
         head.is_complete = False
         return head.send(now, ranges)
 
@@ -152,6 +166,17 @@ class InFlightParts:
         found.is_complete, found.awaited_ns = False, found.awaited_ns or now
         found.restart_timers(now)
         return AbortSend(epoch, part)
+
+    def strip(self) -> bool:
+        """Remove the memory from the parts in flight, which turns a checkpoint into a disk epoch. Return whether any
+        had memory. All parts are then sent again, on a new connection.
+        """
+        if not any(part.has_memory for part in self._queue):
+            return False
+        for part in self._queue:
+            part.is_stripped, part.has_memory = part.is_stripped or part.has_memory, False
+            part.unsend()
+        return True
 
     def reset_timers(self, now: int) -> None:
         """Restart all timers after a reconnection, so that the outage does not count as ack latency."""

@@ -2,16 +2,19 @@
 
     from                      to            when
     connecting                syncing       the secondary accepts the session
-    syncing                   protected     an epoch is acked in time
-    protected                 syncing       a checkpoint is overdue, the disks need a resync, or the replica was dropped
-    syncing, protected        disconnected  heartbeats or acks time out
+    syncing                   mirrored      a disk epoch is acked
+    syncing, mirrored         protected     a checkpoint is acked in time
+    protected                 mirrored      either host gives the memory up (memory_attempts.py)
+    protected                 syncing       a checkpoint is overdue
+    mirrored, protected       syncing       the disks need a resync, or the replica was dropped
+    replicating               disconnected  heartbeats or acks time out
     disconnected              (previous)    the same process of the secondary reconnects
-    syncing, protected        invalidating  the secondary shuts down, or output has been buffered for too long
+    replicating               invalidating  the secondary shuts down, or output has been buffered for too long
     invalidating              disconnected  heartbeats or acks time out
     invalidating              connecting    the replica is invalidated; buffering ends
     any before stopping       connecting    the secondary has restarted, or requests a full sync
     protected                 handed-over   the last epoch of a switchover is acked, and the handover is stored
-    syncing, protected        handed-over   this host is unfit, and yields without a last epoch (yield_policy.py)
+    replicating               handed-over   this host is unfit, and yields without a last epoch (yield_policy.py)
     connecting                handed-over   this host's storage has failed, and the secondary has only the disks
     handed-over               connecting    the secondary will never start the guest from that epoch
     handed-over               stopped       the guest runs on the secondary, SIGTERM, or an operator's override
@@ -20,6 +23,8 @@
     any                       stopped       the cluster's agent detaches the engine
     any                       stopped       no replica exists, the session is refused, or this host is lost
     disconnected, connecting  stopped       the secondary is fenced; another engine continues in a later term
+
+*Replicating* stands for syncing, mirrored and protected.
 
 The machine changes no term and no owner. It reports to its arbiter (ha/owner/arbiter.py), and obeys the decision.
 
@@ -45,16 +50,17 @@ from checkpointd.daemon.states import PrimaryState
 from checkpointd.ha.owner.arbiter import FailedOver, HandedBack, LaterTerm, OwnerArbiter, OwnerReport, SwitchedOver
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, LastYield
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
+from checkpointd.hypervisor.base import PAGE_SIZE, EndReason, SuspendState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
+from checkpointd.primary.machine.memory_attempts import MemoryAttempts, MemoryStep
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
 from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, OutputDelayLimit, reply_ns
 from checkpointd.primary.machine.scheduler import NEVER, Trigger
-from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
+from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, UP_TO_DATE, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util import failpoints
@@ -80,9 +86,11 @@ LAST_RETRY_NS = 30_000_000_000
 LAST_WRITES_NS = 30_000_000_000
 # ns for which a sync cannot converge before another standby is worth a try. It outlasts a throttle's first backoff.
 TOO_SLOW_NS = 75_000_000_000
+# A client may wait for two disk epochs. A trial epoch passes if a further one would still fit --max-output-delay.
+EPOCHS_PER_WAIT = 3
 
 
-_CaptureResult = e.Staged | e.StageFailed | e.ArenaOverflow | e.GuestSuspended | e.SuspendDelayed
+_CaptureResult = e.Staged | e.DiskEpochStaged | e.StageFailed | e.ArenaOverflow | e.GuestSuspended | e.SuspendDelayed
 _PendingRequest = PendingInvalidation | PendingShutdown | PendingHandover
 
 
@@ -126,6 +134,8 @@ class PrimaryMachine:
         self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
         self._yield = YieldPolicy(policy, last_yield, failed_yield)
         self._earlier_epoch: int | None = None  # epoch of an earlier session's replica that has all released output
+        self._has_checkpoint = False  # `acked_epoch` has the guest's memory, which has not been given up since
+        self._memory: MemoryAttempts | None = None  # None: the session has no disk epochs
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
         self._was_declined = False  # the secondary has declined a handover, and has accepted no session since
@@ -228,12 +238,23 @@ class PrimaryMachine:
         """
         if self._capture_stopped or not self.policy.max_throttle:
             return False
-        if self.sync_may_wait:  # a client may wait for such a write, which no buffered output shows
+        if self._is_unbuffered_sync:  # a client may wait for such a write, which no buffered output shows
             is_late = self.flow.window.oldest_ns(self._now) > self.policy.suspension_limit_ns
             if is_late or self.flow.admission.is_backing_off(self._now):
                 return False
         is_idle = self.state in REPLICATING and not (self.in_flight or self._next.is_failing)
         return is_idle or self._now - self.flow.progress_ns <= self.policy.ack_timeout_ns
+
+    @property
+    def write_limit(self) -> int | None:
+        """The bytes of unacknowledged disk writes above which backpressure applies. None: most of the write log."""
+        takes_disk_epochs = self._next.takes_disk_epochs and not self._next.suspend.problem
+        return self.flow.window.write_limit if takes_disk_epochs else None
+
+    @property
+    def memory_refusal(self) -> Problem | None:
+        """Why the secondary does not accept the memory of a guest that it mirrors."""
+        return self._memory.refusal if self._memory and self._wants_memory else None
 
     @property
     def guest_stopped(self) -> bool:
@@ -259,7 +280,11 @@ class PrimaryMachine:
 
     @property
     def sync_may_wait(self) -> bool:
-        """Whether a sync is in progress while no output is buffered, so that it may be queued and rate-limited."""
+        """Whether no output waits for the sync, so that it may be queued and rate-limited."""
+        return self._is_unbuffered_sync or (self._next.takes_disk_epochs and self.state in REPLICATING)
+
+    @property
+    def _is_unbuffered_sync(self) -> bool:
         return not self.output.buffering and self.state is PrimaryState.SYNCING
 
     @property
@@ -282,7 +307,7 @@ class PrimaryMachine:
         """
         tick, _ = self._last_tick
         replies = self._now - tick.last_contact_ns <= self.policy.ack_timeout_ns
-        return tick.delay_ns if self.sync_may_wait and replies else 0
+        return tick.delay_ns if self._is_unbuffered_sync and replies else 0
 
     @property
     def allowance_ns(self) -> int:
@@ -292,18 +317,20 @@ class PrimaryMachine:
     @property
     def idle_ns(self) -> int:
         """The ns for which the driver may omit its periodic ticks. 0 unless a sync waits while heartbeats are late."""
-        return self._next.poll_ns if self.sync_may_wait and not (self.in_flight or self.flow.is_suspended) else 0
+        is_idle = self._is_unbuffered_sync and not (self.in_flight or self.flow.is_suspended)
+        return self._next.poll_ns if is_idle else 0
 
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
         if self._shutdown is not None:
             return self._shutdown.deadline
-        deadline = min(self._next.throttle_deadline, NEVER if self._next_arena() is None else self._next.start)
+        start = NEVER if self._next_arena() is None else self._next.start
+        deadline = min(self._next.throttle_deadline, start, self._disk_epoch_at)
         return None if deadline == NEVER else deadline
 
     def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
-        """Process an event, and return the resulting instructions. After CaptureDisks, Precopy, Checkpoint,
-        SuspendGuest, ProbeGuest or StoreHandover, the next event must be its result, apart from measurements.
+        """Process an event, and return the resulting instructions. After a capture, SuspendGuest, ProbeGuest
+        or StoreHandover, the next event must be its result, apart from measurements.
         """
         if self.state is PrimaryState.STOPPED:
             return []
@@ -338,7 +365,8 @@ class PrimaryMachine:
         if self.state in REPLICATING and (send := self._in_flight.send(now)):
             self._emit(send)
         resyncing = self._next.has_resync and self._replica_epoch is not None
-        self._yield.update(now, disconnected=self.state is PrimaryState.DISCONNECTED, resyncing=resyncing)
+        is_disconnected = self.state is PrimaryState.DISCONNECTED
+        self._yield.update(now, disconnected=is_disconnected, resyncing=resyncing, reboots=self._would_reboot)
         if self._switchover.is_pending or self._yield.fault:
             self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
         self._limit_throttle()
@@ -355,6 +383,8 @@ class PrimaryMachine:
                 self._on_tick(event)
             case e.Staged():
                 self._on_staged(event)
+            case e.DiskEpochStaged():
+                self._on_disk_epoch_staged(event)
             case e.Acked(epoch, part):
                 while head := self._in_flight.acked(epoch, part, self._now):
                     self._complete_part(head)
@@ -378,23 +408,22 @@ class PrimaryMachine:
                 self._retry_session(problems.peer_internal_error(text))
             case e.RefusedReceived():
                 self._on_refused(event)
+            case e.MemoryReported():
+                self._on_memory_reported(event)
             case e.DigestsReceived():
-                # The digests arrive only once, so they are also accepted while the session is interrupted.
-                if self._next.phase is CapturePhase.WAITING and self.state in (PrimaryState.SYNCING, *INTERRUPTED):
-                    self._next.start_sync()
-                self._next.stall.progressed(self._now)
+                self._on_digests()
             case e.ArenaOverflow():
-                self._next.overflowed(event, self._now, buffering=self.output.buffering)
+                self._next.overflowed(event, self._now, buffering=self._awaits_checkpoint)
             case e.GuestSuspended():
-                self._next.suspended(event, self._now, buffering=self.output.buffering)
+                self._next.suspended(event, self._now, buffering=self._awaits_checkpoint)
             case e.StageFailed():
                 self._on_stage_failed(event)
             case e.WriteLogOverflow():
                 self._alarm_once(event, problems.WRITE_LOG_OVERFLOW)
-                self._next.write_log_overflowed(self._now, in_sync=self.sync_may_wait)
+                self._next.write_log_overflowed(self._now, in_sync=self._is_unbuffered_sync)
                 self._enter(PrimaryState.SYNCING, problems.WRITE_LOG_OVERFLOW)
             case e.ReplicaUnreadable(problem):
-                if self.state is PrimaryState.PROTECTED:
+                if self.state in UP_TO_DATE:
                     self._enter(PrimaryState.SYNCING, problem)
                     self._next.start_sync()
             case e.VolumeFailed(problem):
@@ -406,7 +435,7 @@ class PrimaryMachine:
             case e.CheckpointRequested(trigger):
                 self.scheduler.request(trigger, self._now)  # without a free arena, it starts as soon as there is one
                 if trigger is Trigger.DISKS_FULL:
-                    self._next.disks_full(self._now, awaits_acks=self.acked_epoch is None and self.in_flight > 0)
+                    self._next.disks_full(self._now, awaits_acks=not self._has_checkpoint and self.in_flight > 0)
             case e.ColoChanged(active):
                 self.scheduler.colo_changed(self._now, active=active)
                 self.flow.window.set_clients(has_clients=True)  # until the next checkpoint decides
@@ -428,6 +457,7 @@ class PrimaryMachine:
                     self._emit(e.Alarm(problems.REPLICA_DROPPED))
                     self._enter(PrimaryState.SYNCING, problems.REPLICA_DROPPED)
                 self.acked_epoch = self._earlier_epoch = None
+                self._has_checkpoint = False
             case e.GuestProbed(alive=alive):
                 self._send_invalidate(guest_alive=alive)
             case e.InvalidatedReceived():
@@ -449,7 +479,7 @@ class PrimaryMachine:
                 self._resize |= resize
                 self._stop(problems.STOP_REQUESTED, ExitStatus(0, problems.STOPPED))
             case e.SwitchoverRequested(urgent):
-                self._switchover.request(self.state, self._now, urgent=urgent)
+                self._switchover.request(self.state, self.policy, self._now, urgent=urgent)
             case e.SwitchoverAnswered(problem):
                 self._switchover.answered(problem, self.policy.ack_timeout_ns, self._now)
             case e.HandoverStored():
@@ -496,6 +526,7 @@ class PrimaryMachine:
         self._check_progress(event)
         self.flow.window.round_trip_ns, self.flow.window.disk_limit = event.round_trip_ns, event.write_window
         self.flow.window.delay_ns = self.sync_delay_ns
+        self._follow_mode()
         self._switchover.tick(self.policy, self._waited(event.waiting_ns), self._now)
         if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)
@@ -560,7 +591,7 @@ class PrimaryMachine:
         if head and head.advances(self._now, confirmed=tick.sent != last.sent, transmitted=transmitted > 0):
             self.transmitting_ns += elapsed_ns
             self._peer_progressed()
-        self.flow.check_progress(self._now, buffering=self.output.buffering)
+        self.flow.check_progress(self._now, buffering=self._awaits_checkpoint)
         if self._next.phase is not CapturePhase.WAITING and self._in_flight.free_arena is None:
             self.scheduler.blocked(self._now)
         if self.state is PrimaryState.PROTECTED and self._is_overdue:
@@ -609,23 +640,46 @@ class PrimaryMachine:
     def _start_session(self, event: e.HelloAcked) -> None:
         if not event.has_replica:
             self._peer_has_no_replica()
-        sync_at = self._now if self.output.buffering else self._delay_limit.sync_at(self._now)
-        self._next.start_session(event.last_epoch, sync_at)
+        if self.policy.memory_problem and not event.mirrors:
+            self._abort(problems.mirroring_unsupported(self.policy.memory_problem), in_session=True)
+            return
+        backs_off = not (self.output.buffering or event.mirrors)  # a trial epoch delays no client
+        self._next.start_session(event.last_epoch, self._delay_limit.sync_at(self._now) if backs_off else self._now)
         self.acked_epoch, self._earlier_epoch = None, event.replica_epoch if self.output.buffering else None
+        self._has_checkpoint = False
         self._discard_in_flight()
-        self._emit(e.StartFullSync(peer_empty=not event.has_image))
         self._enter(PrimaryState.SYNCING, self._delay_limit.resync_reason or problems.FULL_SYNC)
+        if event.mirrors:
+            self._emit(e.StartDiskSync())
+            keeps_checkpoint = event.has_replica and event.has_memory and self._wants_memory
+            self._memory = MemoryAttempts(awaits_disk_epoch=event.has_replica and not keeps_checkpoint)
+            self._next.start_mirroring(keeps_checkpoint=keeps_checkpoint, on_trial=not event.has_replica)
+            self._follow_mode()
+            return
+        self._emit(e.StartFullSync(peer_empty=not event.has_image))
         if event.has_image:
             self._emit(e.FetchDigests())
         else:
             self._next.start_sync()
 
+    def _on_digests(self) -> None:
+        """Start to send pages. The digests arrive only once, so they also count while the session is interrupted."""
+        if self._memory and self._memory.step is MemoryStep.COMPARING:
+            self._memory.step = MemoryStep.REPLICATING
+            self._next.start_memory(self._now)
+        elif self._next.phase is CapturePhase.WAITING and self.state in (PrimaryState.SYNCING, *INTERRUPTED):
+            self._next.start_sync()
+        self._next.stall.progressed(self._now)
+
     def _resume_session(self) -> None:
         """Continue with the parts in flight: the secondary has reconnected with its memory intact."""
         if self.state is PrimaryState.DISCONNECTED:
             self._has_resumed = True
-            current = self.acked_epoch is not None and not self._is_overdue
-            self._enter(PrimaryState.PROTECTED if current else PrimaryState.SYNCING, problems.PEER_RECONNECTED)
+            if self.acked_epoch is not None and not self._has_checkpoint and not self._next.has_resync:
+                self._enter(PrimaryState.MIRRORED, self._mirrored_reason)
+            else:
+                current = self._has_checkpoint and not self._is_overdue
+                self._enter(PrimaryState.PROTECTED if current else PrimaryState.SYNCING, problems.PEER_RECONNECTED)
         self._in_flight.reset_timers(self._now)
         self.flow.window.reconnected(self._now)
         head = self._in_flight.head
@@ -687,6 +741,78 @@ class PrimaryMachine:
         self._new_session(problem)
         self._next.stall.progressed(self._now)
 
+    # ------------------------------------------------------------ the memory, in a session with disk epochs
+
+    @property
+    def _wants_memory(self) -> bool:
+        is_needed = self.policy.replicates_memory or self._switchover.needs_last_checkpoint
+        return is_needed and not self.policy.memory_problem
+
+    @property
+    def _would_reboot(self) -> bool:
+        """Whether a failover would boot the guest, because the last acked epoch is a disk epoch or soon will be."""
+        return self._next.mirrors or (self.acked_epoch is not None and not self._has_checkpoint)
+
+    @property
+    def _awaits_checkpoint(self) -> bool:
+        """Whether output is buffered, and only a checkpoint will release it."""
+        return self.output.buffering and not self._next.mirrors
+
+    @property
+    def _mirrored_reason(self) -> Problem | None:
+        """Why a mirrored guest is not protected. None: it is not meant to be."""
+        if refusal := self.memory_refusal:
+            return problems.memory_given_up(refusal)
+        return problems.MEMORY_SYNC if self._wants_memory else None
+
+    def _follow_mode(self) -> None:
+        """Request the replica of the memory or give it up, as --mode and a switchover require."""
+        if (memory := self._memory) is None or self.state not in REPLICATING:
+            return
+        if self._switchover.awaits_memory and (problem := self.shortfall):
+            self._switchover.cancel(problem, self._now)
+        uses_memory = memory.step is not MemoryStep.OFF or not self._next.mirrors
+        if uses_memory and not (self._wants_memory or self._switchover.is_pending):
+            self._give_up_memory(memory, None)
+        settled = not any(part.is_stripped for part in self._in_flight)
+        if request := memory.request(self._now, wanted=self._wants_memory, settled=settled):
+            self._emit(request)
+        if self.state is PrimaryState.MIRRORED and (self.reason is not None) != self._wants_memory:
+            self.reason = self._mirrored_reason
+
+    def _on_memory_reported(self, report: e.MemoryReported) -> None:
+        memory = self._memory
+        if memory is None or report.attempt != memory.number or memory.step is MemoryStep.OFF:
+            return
+        if report.problem:
+            if report.problem.code != (memory.refusal and memory.refusal.code):
+                self._emit(e.Alarm(problems.memory_given_up(report.problem)))
+            memory.refused(report.problem, self._now)
+            self._give_up_memory(memory, report.problem)
+        elif memory.step is MemoryStep.REQUESTED:
+            memory.accepted(has_image=report.has_image)
+            self._emit(e.StartMemorySync(peer_empty=not report.has_image))
+            if report.has_image:
+                self._emit(e.FetchDigests())
+            else:
+                self._next.start_memory(self._now)
+
+    def _give_up_memory(self, memory: MemoryAttempts, cause: Problem | None) -> None:
+        """End the attempt, and continue with disk epochs. `cause`: None if the memory is no longer wanted."""
+        memory.ended()
+        self._has_checkpoint = False
+        if cause and self._switchover.needs_last_checkpoint:
+            self._switchover.cancel(cause, self._now)
+        if is_stripped := self._in_flight.strip():
+            self.flow.window.discard()
+            for part in self._in_flight:
+                self.flow.window.queued(part.writes, self._now)
+        self._emit(e.EndMemorySync(reconnect=is_stripped, for_good=not self._wants_memory))
+        self._next.end_memory(self._now)
+        self._delay_limit.memory_given_up(self.policy.max_output_delay_ns, self._now)
+        if self.state in UP_TO_DATE:
+            self._enter(PrimaryState.MIRRORED, cause and problems.memory_given_up(cause))
+
     # ------------------------------------------------------------ capturing and sending parts
 
     def _next_arena(self) -> int | None:
@@ -696,11 +822,23 @@ class PrimaryMachine:
         starts to buffer output, and those parts may take a minute on a slow link. So does the start of a disk resync,
         because it discards the write log records from which they are sent.
         """
-        ends_full_sync = self.acked_epoch is None and self._next.phase is CapturePhase.CHECKPOINT
+        ends_full_sync = not self._has_checkpoint and self._next.phase is CapturePhase.CHECKPOINT
+        if ends_full_sync and self._next.mirrors:  # a busy guest always has a disk epoch in flight
+            ends_full_sync = any(part.has_memory for part in self._in_flight)
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
         if self.state not in REPLICATING or self._capture_stopped or awaits_acks:
             return None
         return self._in_flight.free_arena
+
+    @property
+    def _disk_epoch_at(self) -> int:
+        """The time of the next disk epoch, or NEVER. It waits for the ack of the last one, before which it could not be
+        sent. So it covers all that has accumulated meanwhile, and leaves the other arena to pre-copy.
+        """
+        if not self._next.takes_disk_epochs or self.state not in REPLICATING or self._capture_stopped:
+            return NEVER
+        is_blocked = self._in_flight.free_arena is None or any(part.final for part in self._in_flight)
+        return NEVER if is_blocked else self.scheduler.next_start
 
     @property
     def _capture_stopped(self) -> bool:
@@ -724,7 +862,7 @@ class PrimaryMachine:
         in_sync = self.sync_may_wait
         if in_sync and self.policy.buffers_output:
             self._next.postpone_checkpoint(acks_are_late=self._acks_are_late)
-        if not (self.output.buffering and self._delay_limit.is_postponed(self._now)):
+        if not (self._awaits_checkpoint and self._delay_limit.is_postponed(self._now)):
             self.flow.check_suspension(self._now, in_sync=in_sync)
         if in_sync:
             self._next.check_backlog()
@@ -750,13 +888,19 @@ class PrimaryMachine:
         if epoch.must_suspend(self._now, has_arena=arena is not None):
             self._emit(e.SuspendGuest(self.policy.buffered_suspend_timeout_ns))
             return
-        if arena is None or (self._now < epoch.start and (epoch.suspend.problem or not self._last_epoch_due)):
+        is_due = arena is not None and (
+            self._now >= epoch.start or (self._last_epoch_due and not epoch.suspend.problem)
+        )
+        if self._now >= self._disk_epoch_at and not (is_due and epoch.phase is CapturePhase.CHECKPOINT):
+            self._capture_disk_epoch()
+            return
+        if arena is None or not is_due:
             return
         throttled = self.flow.is_suspended
         if epoch.phase is CapturePhase.PRECOPY:
             self.flow.precopy_ns = self._now
             oversized = throttled and self.state is PrimaryState.PROTECTED
-            self._emit(e.Precopy(arena, epoch.number, epoch.part, self.flow.precopy_pages, oversized))
+            self._emit(e.Precopy(arena, epoch.number, epoch.part, epoch.precopy_pages, oversized))
         elif epoch.phase is CapturePhase.CHECKPOINT:
             epoch.start_checkpoint(self._now)
             clients_wait = buffering or self.policy.buffers_output
@@ -777,15 +921,37 @@ class PrimaryMachine:
             max_copy = self.flow.window.bulk_part_bytes
             self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync, max_copy))
 
+    def _capture_disk_epoch(self) -> None:
+        arena, epoch = self._in_flight.free_arena, self._next
+        assert arena is not None, "otherwise none is due"
+        self.scheduler.start(self._now)
+        self._emit(
+            e.CaptureDiskEpoch(arena, epoch.number, epoch.part, buffering=self.output.buffering, trial=epoch.on_trial)
+        )
+
+    def _on_disk_epoch_staged(self, event: e.DiskEpochStaged) -> None:
+        epoch = self._next
+        part = InFlightPart(event.arena, epoch.number, epoch.part, True, event.closed, self._now, has_memory=False)
+        part.is_trial, part.writes = epoch.on_trial, event.writes
+        self._in_flight.add(part)
+        epoch.disk_epoch_staged(self._now)
+        self.flow.window.queued(event.writes, self._now)
+        if not part.is_trial:
+            self.output.staged(closed=event.closed is not None)
+
     def _on_staged(self, event: e.Staged) -> None:
         epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.CHECKPOINT
         if self._last_epoch_due:
             self._switchover.staged(event.pause_ns, self.policy, self._now)
         self._next.staged(event, self._now, in_sync=self.sync_may_wait)
         if final or event.pages or event.writes:
-            self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
+            staged = InFlightPart(event.arena, epoch, part, final, event.closed, self._now)
+            staged.has_memory, staged.writes = final or event.pages > 0, event.writes
+            self._in_flight.add(staged)
             nbytes = (event.pages - event.empty) * PAGE_SIZE + event.writes
-            self.flow.window.queued(nbytes, self._now, is_uncached=2 * event.uncached >= event.pages)
+            is_uncached = 2 * event.uncached >= event.pages
+            is_full = self._next.mirrors and 2 * nbytes >= self.flow.window.mirrored_part_bytes
+            self.flow.window.queued(nbytes, self._now, is_uncached=is_uncached, is_full=is_full)
         else:
             # Nothing to send, but the arena owns the dirty bits of pages that the secondary already has. No earlier
             # epoch can clear them, because the first checkpoint ends the use of the secondary's digests
@@ -806,8 +972,10 @@ class PrimaryMachine:
         self._next.failed(event, self._now)
 
     def _on_suspend_delayed(self, event: e.SuspendDelayed) -> None:
-        reported, buffering = self.suspend_problem, self.output.buffering
-        self._next.suspend_delayed(event, self._now, buffering=buffering)
+        reported = self.suspend_problem
+        self._next.suspend_delayed(event, self._now, buffering=self._awaits_checkpoint)
+        if self._switchover.awaits_memory and event.state is SuspendState.RUNNING and (refusal := self.suspend_problem):
+            self._switchover.cancel(refusal, self._now)
         if (problem := self.suspend_problem) and not reported:
             self._emit(e.Warn(problem))
 
@@ -816,20 +984,42 @@ class PrimaryMachine:
         self._last_stall_ns = self._stall_ns(head)
         self._peer_progressed()
         self.flow.window.completed(head.delivered_ns or self._now, self._now, in_sync=self.sync_may_wait)
-        if not head.final:
-            self._sync_acked_ns = self._now if self.sync_may_wait else self._sync_acked_ns
+        if head.final and self._memory:
+            self._memory.epoch_acked(was_stripped=head.is_stripped)
+        if not head.final or head.is_trial:
+            self._sync_acked_ns = self._now if self._is_unbuffered_sync else self._sync_acked_ns
             self._emit(e.RetainDirty(head.arena))
+            if head.is_trial:
+                self._on_trial_acked(self._now - head.staged_ns)
             return
         if head.closed is not None:
             self._emit(e.ReleaseOutput(head.closed))  # first, because clients are waiting
         self._emit(e.ClearDirty(head.arena, head.epoch))
         self.acked_epoch, self._retry_after_ns, self._has_resumed = head.epoch, FIRST_RETRY_NS, False
+        self._has_checkpoint = head.has_memory
         if self._invalidation is None:  # otherwise the ack is too late, and the guest does not stay protected
             self._delay_limit.acked(self._now)
         self.scheduler.acked(self._now - head.staged_ns, self._now)
-        if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
-            self._enter(PrimaryState.PROTECTED, None)
+        if self.state in REPLICATING and self.state is not PrimaryState.PROTECTED:
+            self._raise_level()
         self._switchover.acked(head.epoch)
+
+    def _raise_level(self) -> None:
+        """Enter the state that the last acked epoch has earned."""
+        if self._has_checkpoint and not self._next.is_overdue(self._now):
+            self._enter(PrimaryState.PROTECTED, None)
+            self._switchover.memory_synced(self._now)
+            if self._memory:
+                self._memory.succeeded()
+        elif self.state is PrimaryState.SYNCING and not (self._has_checkpoint or self._next.has_resync):
+            self._enter(PrimaryState.MIRRORED, self._mirrored_reason)
+
+    def _on_trial_acked(self, ack_ns: int) -> None:
+        """Start to buffer output, unless that has just exceeded --max-output-delay, and would do so again."""
+        self.scheduler.acked(ack_ns, self._now)
+        is_timely = EPOCHS_PER_WAIT * ack_ns < self.policy.delay_limit_ns and not self._acks_are_late
+        if is_timely or not self._delay_limit.needs_evidence(self._now):
+            self._next.pass_trial(self._now)
 
     def _on_deferred(self, event: e.Deferred) -> None:
         abort = self._in_flight.deferred(event.epoch, event.part, self._now)
@@ -845,6 +1035,7 @@ class PrimaryMachine:
         self._emit(e.DiscardInFlight())
         self._in_flight.clear()
         self._next.discard()
+        self._memory = None
 
     # ------------------------------------------------------------ loss of the secondary
 
@@ -904,16 +1095,26 @@ class PrimaryMachine:
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one before a client has waited for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
+        stalled_ns = 0  # what the client has waited for a suspended guest, or would wait for a full sync
         if self._switchover.ends_capture:  # it has its own limit, and a yield needs the replica
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         elif waiting_ns:
             stall_ns = None
             if self._arbiter.can_drop_standby:
                 stall_ns = max(self._last_stall_ns, self._stall_ns(self._in_flight.head))
-            waiting_ns = self._waited(waiting_ns) + reply_ns(self.policy, self._last_tick[0].delay_ns, stall_ns)
-            waiting_ns += self.flow.window.round_trip_ns
+            stalled_ns = self._waited(waiting_ns) - waiting_ns
+            waiting_ns += reply_ns(self.policy, self._last_tick[0].delay_ns, stall_ns) + self.flow.window.round_trip_ns
         if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
-            waiting_ns += limit_ns  # the client would wait that long in vain
+            stalled_ns += limit_ns
+        cause = problems.SUSPEND_TIMEOUT if self._next.suspend.problem else problems.OUTPUT_DELAY_EXCEEDED
+        if self._memory is None:
+            waiting_ns += stalled_ns
+        elif self._memory_delays_output and self._delay_limit.must_give_up_memory(
+            waiting_ns + stalled_ns, limit_ns, interval_ns, self._now
+        ):
+            cause = cause if self._next.suspend.problem else problems.MEMORY_DELAYS_OUTPUT
+            self._emit(e.Alarm(problems.memory_given_up(cause)))
+            self._give_up_memory(self._memory, cause)
         if (pending := self._invalidation) is not None:
             is_late = self._now - pending.began_ns > self.policy.peer_timeout_ns
             if is_late and self._arbiter.can_drop_standby and self.output.buffering:
@@ -925,9 +1126,14 @@ class PrimaryMachine:
             and self.output.buffering
             and self._delay_limit.is_exceeded(waiting_ns, limit_ns, interval_ns, self._now)
         ):
-            cause = problems.SUSPEND_TIMEOUT if self._next.suspend.problem else problems.OUTPUT_DELAY_EXCEEDED
             self._emit(e.Alarm(problems.releasing_output(cause)))
             self._invalidate(PendingInvalidation(e.SendInvalidate(cause), self._delay_limit.exceeded(cause, self._now)))
+
+    @property
+    def _memory_delays_output(self) -> bool:
+        """Whether buffered output waits for a checkpoint, or behind pages."""
+        is_behind = not self._next.mirrors or any(part.has_memory for part in self._in_flight)
+        return is_behind and self.output.buffering and self.state in REPLICATING
 
     def _invalidate(self, invalidation: PendingInvalidation) -> None:
         if self.state not in (*REPLICATING, *INTERRUPTED):
@@ -1146,7 +1352,7 @@ class PrimaryMachine:
 
     def _enter(self, state: PrimaryState, reason: Problem | None) -> None:
         """Change to `state`, and cancel the requests and parts that it does not allow. Every transition uses this."""
-        if state is not PrimaryState.PROTECTED and reason is not None:
+        if state not in UP_TO_DATE and reason is not None:
             self._switchover.cancel(reason, self._now)
         self._handover = None
         if state is not self.state:
@@ -1188,6 +1394,7 @@ class PrimaryMachine:
             "capture enabled": self._next.phase is not CapturePhase.WAITING,
             "parts in flight": self.in_flight > 0,
             "epoch acknowledged": self.acked_epoch is not None,
+            "disk epochs": self._next.mirrors,
             "replica may exist": self.output.replicated,
             "buffering, no replica": self.output.buffering and not self.output.replicated,
             "shutdown pending": self._shutdown is not None,

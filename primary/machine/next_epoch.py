@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, assert_never
 from checkpointd.hypervisor.base import PAGE_SIZE, SuspendState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.flow_control import FlowControl
-from checkpointd.primary.machine.scheduler import Scheduler, Trigger
+from checkpointd.primary.machine.scheduler import NEVER, Scheduler, Trigger
 from checkpointd.primary.machine.suspend_retry import SuspendRetry
 from checkpointd.primary.machine.window import SYNC_PART_NS
 
@@ -60,13 +60,19 @@ class StallTimer:
 
 
 class CapturePhase(Enum):
-    """What the next part contains: nothing yet, disk writes, pre-copy pages, or a checkpoint."""
+    """What the next part contains: nothing yet, disk writes, pre-copy pages, or a checkpoint. Disk epochs come between
+    those parts.
+    """
 
     WAITING = auto()  # no capture: there is no session, or the secondary's digests are outstanding
     DISKS = auto()  # only disk writes, while the guest runs. A resync can take hours, and memory follows it
+    MIRROR = auto()  # only disk epochs, because the secondary does not take pages
     PRECOPY = auto()  # dirty pages that do not end the epoch; the guest runs, unless it is throttled
     CHECKPOINT = auto()  # with the guest suspended; this part ends the epoch
     DRAIN = auto()  # the last disk writes of a guest that has ended
+
+
+_BETWEEN_DISK_EPOCHS = (CapturePhase.MIRROR, CapturePhase.PRECOPY, CapturePhase.CHECKPOINT)
 
 
 class NextEpoch:
@@ -83,6 +89,9 @@ class NextEpoch:
         self.flow = FlowControl(policy, now)
         self.suspend = SuspendRetry()
         self.stall = StallTimer(now, policy.stall_timeout_ns)
+        self.mirrors = False  # disk epochs release the output, until the next checkpoint is staged
+        self.on_trial = False  # they do not buffer it yet, and no checkpoint is taken
+        self._memory_phase = CapturePhase.PRECOPY  # follows a disk resync; MIRROR: the secondary does not take pages
         self.starts_resync = False  # the next capture starts a disk resync
         self.has_resync = False  # the epoch includes a disk resync
         self.is_failing = False  # a capture has failed, and none has succeeded since
@@ -106,11 +115,26 @@ class NextEpoch:
     @property
     def start(self) -> int:
         """The earliest time for capturing the next part."""
+        if self.phase is CapturePhase.MIRROR or (self.on_trial and self.phase is CapturePhase.CHECKPOINT):
+            return NEVER
         if self.phase is not CapturePhase.CHECKPOINT:
             return self._not_before
         if self.suspend.retry_at is not None:
             return self.suspend.retry_at
         return self.flow.checkpoint_at(self.scheduler.next_start)
+
+    @property
+    def takes_disk_epochs(self) -> bool:
+        """Whether the epoch may end without a checkpoint now. It may not during a disk resync."""
+        return self.mirrors and self.phase in _BETWEEN_DISK_EPOCHS
+
+    @property
+    def precopy_pages(self) -> int | None:
+        """The most pages in the next pre-copy part. None: only the arena limits it."""
+        pages = self.flow.precopy_pages
+        if not self.mirrors:
+            return pages
+        return min(self.flow.window.mirrored_part_bytes // PAGE_SIZE, pages or self._policy.arena_pages)
 
     @property
     def poll_ns(self) -> int:
@@ -122,13 +146,16 @@ class NextEpoch:
     @property
     def throttle_deadline(self) -> int:
         """The next time at which flow control may suspend or resume the guest."""
-        return min(self.flow.resume_at, max(self.flow.suspend_at, self.suspend.retry_at or 0))
+        suspend_at = NEVER if self.on_trial else max(self.flow.suspend_at, self.suspend.retry_at or 0)
+        return min(self.flow.resume_at, suspend_at)
 
     def must_suspend(self, now: int, *, has_arena: bool) -> bool:
         """Return whether to throttle the guest now. `has_arena`: an arena is free, so a checkpoint may do instead.
 
         After the guest has failed to suspend, this returns False until the retry is due.
         """
+        if self.on_trial:
+            return False
         can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
         return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
 
@@ -196,7 +223,8 @@ class NextEpoch:
     def discard(self) -> None:
         """Abandon the epoch. Nothing is captured until start_sync()."""
         self.advance()
-        self.phase = CapturePhase.WAITING
+        self.phase, self._memory_phase = CapturePhase.WAITING, CapturePhase.PRECOPY
+        self.mirrors = self.on_trial = False
         self.flow.window.discard()
         self.flow.interrupt()
 
@@ -213,9 +241,44 @@ class NextEpoch:
         """Start a sync: the next parts resync the disks, if there are any, and then pre-copy memory."""
         self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.PRECOPY
         self.starts_resync = self.has_resync = self._policy.disks
-        self._after_disks, self._postponements_left = CapturePhase.PRECOPY, MAX_POSTPONEMENTS
+        self._after_disks, self._postponements_left = self._memory_phase, MAX_POSTPONEMENTS
         self._most_writes = 0
         self.flow.interrupt()
+
+    def start_mirroring(self, *, keeps_checkpoint: bool, on_trial: bool) -> None:
+        """Start the sync of a session with disk epochs. No pages are captured until start_memory().
+
+        `keeps_checkpoint`: the secondary has one from an earlier session, which a disk epoch would replace.
+        """
+        self.mirrors, self.on_trial, self._memory_phase = not keeps_checkpoint, on_trial, CapturePhase.MIRROR
+        self.start_sync()
+
+    def start_memory(self, now: int) -> None:
+        """Let pre-copy begin, at once or after the disk resync."""
+        self._memory_phase = self._after_disks = CapturePhase.PRECOPY
+        self._postponements_left = MAX_POSTPONEMENTS
+        if self.phase is CapturePhase.MIRROR:
+            self.phase, self._not_before = CapturePhase.PRECOPY, now
+
+    def end_memory(self, now: int) -> None:
+        """Capture no more pages, and end the epoch soon, as a disk epoch."""
+        if self.phase in _BETWEEN_DISK_EPOCHS or self._is_draining_log:
+            self.phase = CapturePhase.MIRROR
+        self._memory_phase = self._after_disks = CapturePhase.MIRROR
+        self.mirrors, self._sync_waits, self._flushed, self.futile_since = True, False, None, None
+        self.suspend.finished()
+        self.flow.interrupt()
+        self.scheduler.request_soon(now)
+
+    def pass_trial(self, now: int) -> None:
+        """Let the next epoch start to buffer output."""
+        self.on_trial = False
+        self.scheduler.request_soon(now)
+
+    @property
+    def _is_draining_log(self) -> bool:
+        """Whether the phase DISKS is no resync, but was caused by disks_full()."""
+        return self.phase is CapturePhase.DISKS and self._after_disks is CapturePhase.CHECKPOINT
 
     def write_log_overflowed(self, now: int, *, in_sync: bool) -> None:
         """Start the sync again, because the write log has lost writes. `in_sync`: no output is buffered.
@@ -240,6 +303,8 @@ class NextEpoch:
 
         `awaits_acks`: the next checkpoint must wait for earlier parts' acks. The writes are then always sent first.
         """
+        if self.takes_disk_epochs:  # the scheduler starts one
+            return
         if awaits_acks:  # further writes would always leave a part in flight
             self.flow.write_log_full()
         self._log_full = True
@@ -268,8 +333,7 @@ class NextEpoch:
 
     def guest_ended(self, now: int) -> None:
         """Switch to capturing the last disk writes of a guest that has ended, unless the disk resync is incomplete."""
-        draining = self.phase is CapturePhase.DISKS and self._after_disks is CapturePhase.CHECKPOINT  # disks_full()
-        if draining or self.phase in (CapturePhase.PRECOPY, CapturePhase.CHECKPOINT):
+        if self._is_draining_log or self.phase in _BETWEEN_DISK_EPOCHS:
             self.phase = CapturePhase.DRAIN
             self._not_before = now
 
@@ -289,6 +353,16 @@ class NextEpoch:
             self.flow.hot.keep_log = False
         self.scheduler.early[Trigger.WINDOW_FULL] += self.flow.is_full
         self.scheduler.start(now)
+
+    def disk_epoch_staged(self, now: int) -> None:
+        """Record that a disk epoch was captured, and start the next epoch. The sync of the memory continues in it."""
+        self.number, self.part, self.has_resync, self.is_failing = self.number + 1, 0, False, False
+        self.stall.progressed(now)
+        self.scheduler.taken(now, 0)
+        self.flow.captured(now)
+        self.flow.writes_staged()
+        if self.phase is CapturePhase.CHECKPOINT and not self.on_trial and self.suspend.retry_at is None:
+            self.scheduler.request_soon(now)
 
     def staged(self, event: e.Staged, now: int, *, in_sync: bool) -> None:
         """Record that a part was captured, and choose what the next one contains. A checkpoint starts a new epoch.
@@ -310,6 +384,7 @@ class NextEpoch:
             late_ns = self.suspend.finished()
             pause_ns = event.pause_ns + (0 if self.is_flushing else late_ns)  # a flush is the guest's own work
             self.advance()
+            self.mirrors = False
             self.scheduler.taken(now, pause_ns)
             self.flow.window.set_clients(has_clients=self.scheduler.has_clients(now))
             self.flow.checkpointed(event, now)
@@ -318,7 +393,7 @@ class NextEpoch:
         self.part += event.pages > 0 or event.writes > 0
         if self.flow.precopied(event, now):
             self.phase = CapturePhase.CHECKPOINT
-            self.scheduler.precopied(now)
+            self.scheduler.request_soon(now)
         elif in_sync and not event.first_pass and self.flow.is_futile(now):
             self._sync_waits, self.futile_since = True, self.futile_since or now
             self._delay_sync(now + PROBE_INTERVAL_NS)
@@ -337,6 +412,8 @@ class NextEpoch:
         elif self.phase is CapturePhase.DISKS and not event.to_copy:
             self.phase = self._after_disks
             self._not_before = now
+            if self.mirrors:
+                self.scheduler.request_soon(now)
 
     def overflowed(self, event: e.ArenaOverflow, now: int, *, buffering: bool) -> None:
         """Fall back to pre-copy, because the checkpoint's dirty pages did not fit the arena. `buffering`: output is

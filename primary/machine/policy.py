@@ -16,6 +16,7 @@ from checkpointd.daemon.config import (
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
 from checkpointd.primary.machine.sizing import Sizes
+from checkpointd.util.problem import Problem
 
 # While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
 # The epoch loop then polls for it, and can release earlier output, drain the write log, and enforce that limit.
@@ -55,6 +56,8 @@ class PrimaryPolicy:
     max_throttle: float = 1.0  # the share of the time for which flow control may suspend the guest
     _: KW_ONLY
     disks: bool = False  # the guest has replicated disks
+    replicates_memory: bool = True  # False: --mode disks
+    memory_problem: Problem | None = None  # why this type of guest can only be mirrored
     buffers_output: bool = True  # the guest has output that can be buffered
     lossless_failover: bool = True  # no --unsafe option lets output or disk writes bypass replication
     hold_down_ns: int = 0
@@ -150,6 +153,7 @@ def primary_policy(options: PrimaryOptions, domain: Domain, sizes: Sizes) -> Pri
         cache_pages=sizes.cache,
         max_throttle=options.max_throttle,
         disks=domain.disks is not None,
+        replicates_memory=options.mode != "disks",
         buffers_output=domain.output.table is not None,
         lossless_failover=not (options.unsafe_output or options.unsafe_disk),
         hold_down_ns=options.hold_down,

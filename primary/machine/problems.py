@@ -13,7 +13,7 @@ from checkpointd.daemon.status import Bottleneck
 from checkpointd.daemon.units import format_duration, format_rate
 from checkpointd.devices.block import io_stall
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.primary.machine.states import INTERRUPTED
+from checkpointd.primary.machine.states import INTERRUPTED, UP_TO_DATE
 from checkpointd.util.errors import BUG_HINT
 from checkpointd.util.fitness import Fault
 from checkpointd.util.problem import Problem, ProblemCode
@@ -42,6 +42,7 @@ WAITING_FOR_PEER = Problem(
     "If this persists, run `checkpointd check` for this guest.",
 )
 FULL_SYNC = Problem("full-sync", "A full sync is in progress.")
+MEMORY_SYNC = Problem("memory-sync", "The memory is being synced. Until then, a failover would reboot the guest.")
 PEER_RESTARTED = Problem("peer-restarted", "The secondary has restarted. A full sync follows automatically.")
 PEER_RECONNECTED = Problem("peer-reconnected", "The secondary has reconnected. Replication resumes automatically.")
 PEER_HAS_NO_REPLICA = Problem("no-replica", "The secondary has no replica.")
@@ -85,6 +86,14 @@ def peer_storage_unusable(cause: str) -> Problem:
 
 def peer_without_memory(code: ProblemCode, cause: str) -> Problem:
     return Problem(code, f"The guest is unprotected, and the primary keeps retrying. {cause}")
+
+
+def memory_given_up(cause: Problem) -> Problem:
+    return _extended(cause, "The guest is mirrored until its memory is synced again, so a failover would reboot it.")
+
+
+def mirroring_unsupported(cause: Problem) -> Problem:
+    return _extended(cause, "The secondary's release cannot mirror a guest.", "Upgrade checkpointd on that host.")
 
 
 def replica_rejected(cause: str) -> Problem:
@@ -232,6 +241,11 @@ SUSPEND_TIMEOUT = Problem(
 )
 
 
+MEMORY_DELAYS_OUTPUT = replace(
+    OUTPUT_DELAY_EXCEEDED, message="Checkpoints take too long to keep clients within --max-output-delay."
+)
+
+
 def too_slow(rate: int, factor: float, bottleneck: Bottleneck) -> Problem:
     """Return the problem of a guest that writes too fast to be protected within --max-output-delay.
 
@@ -241,7 +255,7 @@ def too_slow(rate: int, factor: float, bottleneck: Bottleneck) -> Problem:
     return Problem(
         "replication-too-slow",
         f"The guest needs about {format_rate(round(rate * factor))} on the link to be protected within "
-        f"--max-output-delay, and gets {format_rate(rate)}. It runs unprotected, and is not throttled.",
+        f"--max-output-delay, and gets {format_rate(rate)}. Its memory is not protected, and it is not throttled.",
         f"The sync completes when its load falls. Otherwise {remedy}, or raise --max-output-delay.",
     )
 
@@ -359,6 +373,11 @@ YIELD_WITHOUT_REPLICA = Problem(
     "yield-impossible",
     "The guest cannot move, because no connected standby has a replica.",
     "Repair this host, or see `checkpointd runbook yield-impossible`.",
+)
+YIELD_WOULD_REBOOT = Problem(
+    "yield-delayed",
+    "The guest is only mirrored, so a move would reboot it. It stays here for as long as it can serve its clients.",
+    "Repair this host, or see `checkpointd runbook yield-delayed`.",
 )
 REPLICA_KEPT = Problem(
     "replica-kept",
@@ -507,7 +526,7 @@ def storage(state: PrimaryState, stall: Stall | None, *, peer_stalled: bool) -> 
     """Return a problem if the guest's storage hangs on this host (`stall`) or on the secondary."""
     if stall is not None:
         return Problem("storage-stalled", f"{str(stall).rstrip('.')}.")
-    if peer_stalled and state is PrimaryState.PROTECTED:
+    if peer_stalled and state in UP_TO_DATE:
         return Problem(
             "peer-storage-stalled",
             "The secondary's storage is hanging. A failover would be delayed.",
@@ -552,15 +571,15 @@ def readiness(
     `delay_limited`: --max-output-delay is set. `fences`: --on-peer-loss fence is set. `suspend`: why the guest does
     not suspend for checkpoints.
     """
-    problem, reason = suspend, suspend or reason
+    problem, reason = None if state is PrimaryState.MIRRORED else suspend, suspend or reason
     if state is PrimaryState.HANDED_OVER or (reason and reason.code == "disks-kept"):
         return reason
-    if state is not PrimaryState.PROTECTED:
+    if state not in UP_TO_DATE:
         problem = combined(Problem(reason.code if reason else "not-protected", f"Not protected ({state})."), reason)
         if not reachable and state is PrimaryState.SYNCING:  # a full sync has a longer timeout
             problem = combined(problem, PEER_UNREACHABLE)
     # The ack that began the state `protected` has released output, so only the delay since then counts.
-    delay_ns = min(waiting_ns, (now - since) * 1e9) if state is PrimaryState.PROTECTED else waiting_ns
+    delay_ns = min(waiting_ns, (now - since) * 1e9) if state in UP_TO_DATE else waiting_ns
     blocked = delay_ns >= max(OUTPUT_BLOCKED_NS, 3 * interval_ns)
     if blocked:
         text = f"Network output has been blocked since {utc(now - waiting_ns / 1e9)}."

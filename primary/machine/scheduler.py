@@ -8,6 +8,7 @@ It starts at the earliest of three times:
 
 Before any of them, the guest runs for as long as it was last paused, unless that pause was an isolated stall.
 While acks take longer than the interval, only a Trigger starts a checkpoint before the last one is acked.
+A disk epoch counts as a checkpoint without a pause.
 Flow control (flow_control.py) overrides all of this for a guest that fills its window.
 """
 
@@ -232,10 +233,8 @@ class Scheduler:
         self._requested = min(self._requested, earliest)
         self._plan(now)
 
-    def precopied(self, now: int) -> None:
-        """Record the end of pre-copy, and schedule a checkpoint within the policy's interval, even if no output
-        waits.
-        """
+    def request_soon(self, now: int) -> None:
+        """Schedule the end of the epoch within the policy's interval, even if no output waits, as a sync needs."""
         self._requested = min(
             self._requested, max(self._interval_start + self.policy.ns, self._not_before, self._retry)
         )

@@ -8,22 +8,24 @@ from checkpointd.daemon.states import PrimaryState
 from checkpointd.primary.machine.events import UnplugOutput
 from checkpointd.util.problem import Problem
 
-REPLICATING = (PrimaryState.SYNCING, PrimaryState.PROTECTED)  # parts are captured and sent
+REPLICATING = (PrimaryState.SYNCING, PrimaryState.MIRRORED, PrimaryState.PROTECTED)  # parts are captured and sent
+UP_TO_DATE = (PrimaryState.MIRRORED, PrimaryState.PROTECTED)  # the secondary has acked a recent epoch
 INTERRUPTED = (PrimaryState.DISCONNECTED, PrimaryState.INVALIDATING)  # the session persists, but nothing is sent
 
 # The required value of each fact in each state; "." allows either. The state machine checks this after every event.
 _TABLE = {
     # The columns are the states, in the order of their definition.
-    #                          conn sync prot disc inval unprot handed stopping stopped
-    "peer up":                ".    yes  yes  no   yes   .      .      .        .",
-    "invalidation pending":   "no   no   no   .    yes   no     no     no       no",
-    "capture enabled":        "no   .    yes  .    .     no     no     no       .",
-    "parts in flight":        "no   .    .    .    .     no     no     no       .",
-    "epoch acknowledged":     ".    .    yes  .    .     .      .      .        .",
-    "replica may exist":      ".    .    yes  .    .     no     .      .        .",
-    "buffering, no replica":  "no   no   no   no   no    no     no     no       .",
-    "shutdown pending":       "no   no   no   no   no    no     no     yes      no",
-    "switchover pending":     "no   .    .    no   no    no     no     no       no",
+    #                          conn sync mirr prot disc inval unprot handed stopping stopped
+    "peer up":                ".    yes  yes  yes  no   yes   .      .      .        .",
+    "invalidation pending":   "no   no   no   no   .    yes   no     no     no       no",
+    "capture enabled":        "no   .    yes  yes  .    .     no     no     no       .",
+    "parts in flight":        "no   .    .    .    .    .     no     no     no       .",
+    "epoch acknowledged":     ".    .    yes  yes  .    .     .      .      .        .",
+    "disk epochs":            ".    .    .    no   .    .     .      .      .        .",
+    "replica may exist":      ".    .    yes  yes  .    .     no     .      .        .",
+    "buffering, no replica":  "no   no   no   no   no   no    no     no     no       .",
+    "shutdown pending":       "no   no   no   no   no   no    no     no     yes      no",
+    "switchover pending":     "no   .    .    .    no   no    no     no     no       no",
 }  # fmt: skip
 FACTS = {
     fact: {state: cell == "yes" for state, cell in zip(PrimaryState, row.split(), strict=True) if cell != "."}

@@ -25,6 +25,7 @@ READY_TIMEOUT_NS: Final = 30_000_000_000
 
 
 class SwitchoverStep(Enum):
+    SYNCING = auto()  # the guest is mirrored, and its memory is synced first
     PREPARING = auto()  # the secondary has not confirmed yet that it can start the guest
     CAPTURING = auto()  # once no part is in flight, the last checkpoint starts, if there is one
     SENDING = auto()  # the guest stays suspended, and the last epoch is not acked yet
@@ -96,22 +97,36 @@ class Switchover:
     @property
     def ends_capture(self) -> bool:
         """Whether the switchover has advanced so far that no further part may be captured."""
-        return self._step is not None and self._step is not SwitchoverStep.PREPARING and not self.awaits_checkpoint
+        return self._step not in (None, SwitchoverStep.SYNCING, SwitchoverStep.PREPARING) and not self.awaits_checkpoint
+
+    @property
+    def awaits_memory(self) -> bool:
+        return self._step is SwitchoverStep.SYNCING
 
     def colo_changed(self, *, in_use: bool) -> None:
         """Record whether COLO is in use. A switchover with a last checkpoint waits until it no longer is."""
         self._colo_in_use = in_use
 
-    def request(self, state: PrimaryState, now: int, *, urgent: bool) -> None:
+    def request(self, state: PrimaryState, policy: PrimaryPolicy, now: int, *, urgent: bool) -> None:
         """Start a switchover for an operator or the agent, unless one is pending. Report a failure unless `state` is
-        PROTECTED. `urgent`: this host is shutting down, so a slow secondary does not cancel the switchover.
+        PROTECTED or MIRRORED. `urgent`: this host is shutting down, so a slow secondary does not cancel the switchover.
         """
         if self.is_pending:
             return
         if state is PrimaryState.PROTECTED:
             self._start(None, now, urgent=urgent)
-        else:
+        elif state is not PrimaryState.MIRRORED:
             self.report_failure(problems.not_protected(state), now)
+        elif policy.memory_problem:
+            self.report_failure(policy.memory_problem, now)
+        else:
+            self._step, self._deadline, self._is_urgent = SwitchoverStep.SYNCING, NEVER, urgent
+            self.problem, self._fault, self._last_checkpoint = None, None, True
+
+    def memory_synced(self, now: int) -> None:
+        """Continue a switchover that has waited for the guest to be protected."""
+        if self.awaits_memory:
+            self._start(None, now, urgent=self._is_urgent)
 
     def advance(self, epoch: int | None, in_flight: int, now: int, *, keeps_replica: bool) -> None:
         """Start or cancel a yield as this host's faults require. Issue StoreHandover for a switchover that needs no
@@ -121,7 +136,7 @@ class Switchover:
         storage or device model has failed, so the last checkpoint is omitted.
         """
         due = self._yields.fault if epoch and not self._yields.obstacle(now, has_replica=True) else None
-        if not self.is_pending:
+        if not self.is_pending or self.awaits_memory:
             if due:
                 self._emit(e.Warn(problems.yielding(due)))
                 self._start(due, now)

@@ -24,6 +24,8 @@ def to_event(message: messages.Message) -> e.PrimaryEvent | None:
             return e.FramesMissing(epoch, part, ranges) if ranges else e.Deferred(epoch, part)
         case messages.ResyncRequest(reason):
             return e.ReplicaRejected(reason)
+        case messages.MemoryReport(attempt, has_image, problem):
+            return e.MemoryReported(attempt, has_image, problem)
         case messages.Invalidated():
             return e.InvalidatedReceived()
         case messages.ShutdownRequest():
@@ -47,6 +49,8 @@ def hello_acked(message: messages.HelloAck, *, same_process: bool) -> e.HelloAck
         last_epoch=message.last_epoch,
         has_replica=message.replica_epoch is not None,
         replica_epoch=message.replica_epoch,
+        mirrors=message.mirrors,
+        has_memory=message.has_memory,
     )
 
 
@@ -61,6 +65,8 @@ def to_message(request: e.Request, uuid: str) -> messages.FromPrimary:
             return messages.SwitchoverRequest()
         case e.SendHandover(epoch, fault, position):
             return messages.Handover.of(epoch, uuid, fault, position)
+        case e.SendMemoryRequest(attempt, wanted):
+            return messages.MemoryRequest(attempt, wanted)
         case _:
             assert_never(request)
 

@@ -28,6 +28,10 @@ SLOW_START_FACTOR: Final = 4
 SYNC_PART_NS: Final = 1_000_000_000  # the transfer of a sync's part; a round trip and a tenth of --ack-timeout fit
 # Heartbeat delays by which a sync's part may take longer. A host that is short of CPU time needs several for any part.
 PART_DELAYS: Final = 10
+# The transfer of a pre-copy part while the guest is mirrored, because a disk epoch waits behind up to two such parts.
+# It also lasts for several times the fixed cost of a part, so that the link is idle for at most a fifth of the time.
+MIRRORED_PART_NS: Final = 25_000_000
+MIRRORED_PART_COSTS: Final = 4
 MAX_WINDOW_BYTES: Final = 512 << 20  # half of the largest arena; a guest that fills this can overshoot by 200 MiB
 MAX_WINDOW_FILL: Final = 0.75  # of an arena; the rest is for what the guest dirties until it has suspended
 MIN_SAMPLE_BYTES: Final = 2 << 20  # the time of a smaller part is mostly fixed cost
@@ -47,6 +51,7 @@ RISKED_BYTES: Final = 128 << 20  # what 1 Gb/s carry in about that time; enough 
 class Part(NamedTuple):
     nbytes: int
     is_uncached: bool  # most of its pages were not in the delta cache
+    is_full: bool  # it has about the largest size that is allowed, so it counts for the speed however small that is
 
 
 class Window:
@@ -64,6 +69,7 @@ class Window:
         self.bottleneck = Bottleneck.LINK
         self.parts: deque[Part] = deque()  # those in flight
         self._is_measured = False
+        self._fixed_ns = 0  # the time of the last small part until its ack
         self._slow_start = SLOW_START_BYTES
         self._link_bytes = self._link_ns = 0.0  # decaying sums, of the time in which parts were in flight
         self._started = 0  # when the transmission of the first began
@@ -107,6 +113,17 @@ class Window:
         return max(self.sync_part_bytes, round(min(self._slow_start, extended)) if self.delay_ns else 0)
 
     @property
+    def mirrored_part_bytes(self) -> int:
+        """The size limit in bytes for a pre-copy part while disk epochs release the guest's output."""
+        part_ns = max(MIRRORED_PART_NS, MIRRORED_PART_COSTS * max(self._fixed_ns, self.round_trip_ns))
+        return min(self.sync_part_bytes, round(max(part_ns / self.ns_per_byte, MIN_PART_BYTES)))
+
+    @property
+    def write_limit(self) -> int:
+        """The most bytes of disk writes that may be unacknowledged while disk epochs release the guest's output."""
+        return max(min(self.nbytes, self.disk_limit or self.nbytes), MIN_PART_BYTES)
+
+    @property
     def useful_arena_pages(self) -> int:
         """The arena size in pages beyond which a larger arena would not lengthen any epoch."""
         in_time = self._bytes_in(USEFUL_WINDOWS * max(self.target_ns, LONG_TRANSFER_NS))
@@ -125,10 +142,10 @@ class Window:
         if nbytes >= MIN_WINDOW_BYTES:
             self._pause_ns_per_byte = (self._pause_ns_per_byte + ns / nbytes) / 2
 
-    def queued(self, nbytes: int, now: int, *, is_uncached: bool = True) -> None:
+    def queued(self, nbytes: int, now: int, *, is_uncached: bool = True, is_full: bool = False) -> None:
         if not self.parts:
             self._started, self.blocked_ns = now, 0
-        self.parts.append(Part(nbytes, is_uncached))
+        self.parts.append(Part(nbytes, is_uncached, is_full))
 
     def discard(self) -> None:
         """Record that the parts in flight are discarded with their session. The next one measures the rate again."""
@@ -151,11 +168,13 @@ class Window:
         `delivered`: the time at which the part arrived at the secondary. `in_sync`: it belongs to a sync, where even a
         small part counts for the speed if it was slow.
         """
-        (nbytes, is_uncached), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
+        (nbytes, is_uncached, is_full), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
         self._slow_start = max(self._slow_start, SLOW_START_FACTOR * nbytes)
         is_slow = in_sync and nbytes >= MIN_PART_BYTES and elapsed_ns - self.round_trip_ns >= SLOW_SAMPLE_NS
-        if is_slow or nbytes >= min(MIN_SAMPLE_BYTES, self.nbytes // 2):
+        if nbytes < MIN_PART_BYTES // 2:
+            self._fixed_ns = max(elapsed_ns - blocked_ns, 0)
+        if is_slow or is_full or nbytes >= min(MIN_SAMPLE_BYTES, self.nbytes // 2):
             # During a capture, the link may have been busy or idle. Any rate between these two cases is possible.
             longest_ns = max(elapsed_ns - self.round_trip_ns, 1)
             sample = min(max(self.ns_per_byte, (longest_ns - blocked_ns) / nbytes), longest_ns / nbytes)

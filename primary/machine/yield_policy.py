@@ -40,6 +40,7 @@ class YieldPolicy:
         self.fitness_changed(NO_EVIDENCE, NO_EVIDENCE)
         self._storage_waiting = False  # as in Tick and GuestEnded
         self._peer_responds = False  # as in Tick
+        self._reboots = False  # see update()
         self._stall: Fault | None = None  # the storage is waiting, and the standby's is not
         self._device_model_stall: Fault | None = None  # unlike its loss, that may end
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
@@ -147,13 +148,15 @@ class YieldPolicy:
         """Record `problem` as a permanent storage fault, because the guest may have received an I/O error."""
         self.damage = problem
 
-    def update(self, now: int, *, disconnected: bool, resyncing: bool = False) -> None:
+    def update(self, now: int, *, disconnected: bool, resyncing: bool = False, reboots: bool = False) -> None:
         """Update the timers that delay a yield until a fault is confirmed, or longer if both hosts have that fault.
 
         `disconnected`: the secondary has timed out. A failed client network then counts as a fault of both hosts,
         because one switch may serve both the clients and replication. `resyncing`: a replica exists, and the next epoch
         includes a resync. A resync hides the guest's I/O errors, so even a brief storage fault then causes a yield.
+        `reboots`: the replica has no memory.
         """
+        self._reboots = reboots
         if not resyncing or self.obstacle(now, has_replica=True) not in (None, problems.YIELD_UNCONFIRMED):
             self._resync_fault = None
         elif self._own_storage_failed:
@@ -199,6 +202,8 @@ class YieldPolicy:
             return problems.YIELD_UNSAFE
         if not has_replica:
             return problems.YIELD_WITHOUT_REPLICA
+        if self._reboots and not self.cannot_serve:
+            return problems.YIELD_WOULD_REBOOT
         # A takeover on hung storage keeps the guest paused until that storage counts as failed.
         if self.peer.failure or not (self.peer.ok or (self.cannot_serve and self._peer_responds)):
             return problems.yield_to_unfit_standby(self.peer.failure)

@@ -89,6 +89,7 @@ ROUTINE_EVENTS = {
     ev.CommitDone,
     ev.EpochDurable,
     ev.OutputMatched,
+    ev.MemoryRequested,
 }
 
 
@@ -255,7 +256,7 @@ class GuestDriver:
         """Return a summary of the guest's state. If an event changes it, the status is published at once."""
         machine, session = self.machine, self.machine.session
         vm = self._colo.report, session.output_acked, session.vm_lost
-        return machine.state, machine.reason, session.resync_reason, self.peer_connected, vm
+        return machine.state, machine.reason, session.resync_reason, session.has_memory, self.peer_connected, vm
 
     def build_status(self) -> ReplicaStatus:
         """Build the guest's status for publication, and record whether the guest could fail over now."""
@@ -359,12 +360,21 @@ class GuestDriver:
                 self._on_settings(message)
             case messages.SyncRequest() if has_live_session(self.machine):
                 self._send(self._host.syncs.request(self.uuid, message, self._clock()))
+            case messages.MemoryRequest(attempt, wanted):
+                is_new = wanted and attempt > self.machine.session.attempt
+                self._handle(ev.MemoryRequested(session, attempt, wanted, self._shortage() if is_new else None))
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
             case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # the primary repeats it
                 self._check_replica(at_once=True)
                 self._monitor.check_switchover(self._hello.info)
+
+    def _shortage(self) -> Problem | None:
+        """Return why this host cannot keep a replica of the guest's memory, or None. Never blocks."""
+        session = self.machine.session
+        has_checkpoint = session.has_memory and session.replica_epoch is not None
+        return self._host.readiness.problem_without_blocking(self._hello.info, admitted=has_checkpoint)
 
     def _storage_stalled(self, message: messages.Message) -> ev.StorageStalled | None:
         """Return StorageStalled if I/O to the guest's storage hangs, or has delayed an ack for io_stall.CLIENT_WAIT s.
@@ -400,10 +410,11 @@ class GuestDriver:
             if result := self._colo.on_feed(peer, header, payload):
                 self.handle(result)
             return
-        self._connections.bulk_peer = peer
-        if header.kind is Kind.DIGESTS_REQUEST:
+        if header.kind is Kind.DIGESTS_REQUEST:  # on a separate connection too, so that epochs can continue
             self._send_digests(peer)
-        elif (aborted := self._receiver.receive(frames)) or self._receiver.has_inline_result:
+            return
+        self._connections.bulk_peer = peer
+        if (aborted := self._receiver.receive(frames)) or self._receiver.has_inline_result:
             self._run_event(self._handle, aborted)
 
     def on_bad_frame(self, peer: Peer, text: str) -> None:
@@ -425,9 +436,13 @@ class GuestDriver:
             self._handle(self._colo.on_request(None, settings.interval_ns))
 
     def _send_digests(self, peer: Peer) -> None:
+        self._cancel_digests()
+        self._digests = DigestSender(self._hello, self._worker, self._jobs.replica, self._host.server, peer)
+
+    def _cancel_digests(self) -> None:
         if self._digests:
             self._digests.cancel()
-        self._digests = DigestSender(self._hello, self._worker, self._jobs.replica, self._host.server, peer)
+            self._digests = None
 
     @property
     def _hello(self) -> messages.Hello:
@@ -577,7 +592,7 @@ class GuestDriver:
                 self._on_checked(event)
             case ReplicaChecked(damage):
                 self._monitor.on_replica_checked()
-                result = ev.ReplicaDamaged(damage) if damage else None
+                result = ev.MemoryDamaged(damage) if damage else None
             case WritePrepared():
                 if event.vm_ended:
                     self._run_machine(event.vm_ended)
@@ -674,6 +689,12 @@ class GuestDriver:
                 self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
             case _ if isinstance(step, ev.PlainReply):
                 self._connections.reply(step)
+            case ev.OpenMemory(attempt):
+                self._cancel_digests()
+                self._jobs.replica.submit(self._worker.open_memory, attempt, self._jobs.events.put)
+            case ev.FreeMemory():
+                self._cancel_digests()
+                self._jobs.replica.submit(self._worker.free_memory, self._jobs.events.put)
             case ev.InvalidateEpoch():
                 self._receiver.invalidate_epoch()
             case ev.DropReplica(retain, ended):
@@ -704,9 +725,7 @@ class GuestDriver:
         peer, hello = self._connections.start_session(step)
         self._reporter.name, self._reporter.address = hello.info.name, peer.address
         self._reporter.in_colo_mode = False
-        if self._digests:
-            self._digests.cancel()
-            self._digests = None
+        self._cancel_digests()
         self._receiver.start_session(hello)
         self._network_monitor.follow(self._host.hypervisor.attachments(hello.info), hello.network)
         self._liveness.start_session(hello.info.host)
@@ -730,6 +749,8 @@ class GuestDriver:
                 secondary=self._host.identity,
                 disks=self._worker.disks.synced_disks,
                 peer_timeout_ns=self._host.timeouts.peer_ns,
+                mirrors=hello.mirrors,
+                has_memory=self.machine.session.has_memory,
             )
         )
 
@@ -754,6 +775,7 @@ class GuestDriver:
     def _log_start(self, step: ev.StartGuest) -> None:
         level = logging.DEBUG if self._reporter.retrying else logging.INFO
         action = "Promoting the secondary VM, which has run" if step.secondary_vm else "Starting the guest"
+        action = action if step.has_memory else "Booting the guest with its disks"
         log.log(level, "%s: %s from epoch %d.", self.label, action, step.epoch)
 
     def _raise_alarm(self, problem: Problem) -> None:

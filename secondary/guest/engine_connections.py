@@ -84,6 +84,7 @@ class Connections:
             stored_term=record.term,
             needs_setup=bool(info.disks) or info.host.is_machine,
             lossless=hello.lossless,
+            mirrors=hello.mirrors,
             awaits_storage=hello.awaits_storage,
             has_disks=is_same_domain and record.is_standby and bool(record.replicas),
             arbiter=hello.arbiter,

@@ -97,6 +97,8 @@ class FailoverDriver:
                 jobs.record.submit(self._store, machine.record, step)
             case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord() | ev.CancelPromotion():
                 jobs.record.submit(self._store, machine.record, step)
+            case ev.StartGuest(has_memory=False):
+                jobs.replica.submit(self._worker.start_from_disks, machine.term)
             case ev.StartGuest(_, secondary_vm=secondary_vm, may_boot=may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
                 jobs.replica.submit(self._worker.unmap_promoted)

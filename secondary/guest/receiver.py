@@ -49,6 +49,7 @@ class AdmissionDone:
     session: int
     part: Part
     error: CheckpointdError | None
+    memory: messages.MemoryReport | None = None  # as in PartComplete
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +136,7 @@ class EpochReceiver:
             self._budget,
             first_epoch=hello.first_epoch,
             urgent=lambda: self._machine.committed is not None,
+            mirrors=hello.mirrors,
         )
         self._discarded = 0
 
@@ -337,7 +339,7 @@ class EpochReceiver:
             self._worker.admit(part)
         except _NOT_ADMITTED as error:
             return AdmissionDone(session, part, error)
-        return AdmissionDone(session, part, None)
+        return AdmissionDone(session, part, None, self._worker.memory_failure)
 
     def on_admission_done(self, event: AdmissionDone) -> ev.PartComplete | ev.ReplicaDamaged | PartRejected | None:
         session, part, error = event.session, event.part, event.error
@@ -358,7 +360,16 @@ class EpochReceiver:
         else:
             part.memory.release()
         needs_journal = part.final and self._worker.disks.ack_needs_journal
-        return ev.PartComplete(session, part.epoch, part.number, part.final, needs_journal=needs_journal)
+        return ev.PartComplete(
+            session,
+            part.epoch,
+            part.number,
+            part.final,
+            needs_journal=needs_journal,
+            has_memory=part.has_memory,
+            trial=part.end.trial,
+            memory=event.memory,
+        )
 
     def _on_not_admitted(
         self, session: int, part: Part, error: CheckpointdError

@@ -226,13 +226,17 @@ class GuestReporter:
         epoch = self._machine.committed or session.handover or self._epoch
         if self._machine.handover:
             text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
-            if session.boots:
+            if not session.has_memory:
+                text += " The guest was mirrored, so it was booted from its disks."
+            elif session.boots:
                 text += " The guest's memory was lost here, so it was booted from its disks."
             if fault := self._machine.yielded_for:
                 text += f" That host was unfit: {fault.problem.message}"
             return Problem("yielded" if fault else "switched-over", f"{text} {self._machine.reason}")
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
-        if self._machine.session.boots:
+        if not session.has_memory:
+            text += " The guest was mirrored, so it was booted from its disks, which have every confirmed write."
+        elif self._machine.session.boots:
             text += " The secondary VM had ended, so the guest was booted with that VM's disk writes."
         elif self._machine.session.output_acked:
             text += " The running secondary VM was promoted, so the output since that epoch remains valid."

@@ -3,6 +3,9 @@
 ReplicaWorker owns the memory replica, the restorer that starts a guest from it, and the session's digest key. It
 advances the guest's disks (secondary/disk/) in step with the memory. It closes a secondary VM before the replica or
 the disks, on which that depends. Other threads may call only the methods under "thread-safe".
+
+Creating or freeing the memory takes seconds, and disk epochs must continue meanwhile. So in a session with disk epochs,
+a further thread does that. Any job that needs the memory or the restorer first waits for that thread.
 """
 
 from __future__ import annotations
@@ -28,28 +31,29 @@ from checkpointd.hypervisor.base import (
     Restorer,
     RetainedMemory,
 )
-from checkpointd.native import DigestKey
+from checkpointd.native import DeltaBaseError, DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.snapshot import ReplicaSnapshot
+from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.events import (
     CommitDone,
     CommitFailed,
     ContextRejected,
     DisksUnusable,
     GuestStarted,
+    MemoryOpened,
     MemoryUnavailable,
     SecondaryVmEnded,
     StartFailed,
 )
-from checkpointd.secondary.machine.problems import boot_failed, vm_lost_in_promotion
 from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.receive.content import BITMAPS, CONTEXT, HOLES, PROGRESS, RESYNC, UNCHANGED, WRITES, Part
 from checkpointd.secondary.replica.export import ImageExporter
-from checkpointd.secondary.replica.precopy import PrecopySpace
-from checkpointd.secondary.replica.replica import Replica
+from checkpointd.secondary.replica.precopy import BufferFullError, PrecopySpace
+from checkpointd.secondary.replica.replica import ImageState, Replica
 from checkpointd.secondary.replica.retention import RetainedReplica, Retentions
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
@@ -63,7 +67,8 @@ from checkpointd.util.errors import (
     VolumeSizeError,
 )
 from checkpointd.util.problem import Problem, ProblemCode
-from checkpointd.wire.messages import ContentRequest, Hello
+from checkpointd.util.threads import JobThread
+from checkpointd.wire.messages import ContentRequest, Hello, MemoryReport
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +117,13 @@ class ReplicaWorker:
         self._session = 0
         self._key: DigestKey | None = None  # the session's
         self._committed: GuestDescription | None = None  # of the replica's epoch
-        self._replica: Replica | None = None  # from the start of a session
+        self._replica: Replica | None = None  # from the start of a session, or from open_memory()
+        self._epoch: int | None = None  # the committed checkpoint or disk epoch, which the volumes must keep
+        self._mirrors = False  # as in the session's HELLO
+        self._attempt = 0  # of the last open_memory()
+        self._takes_pages = True  # otherwise only the disk writes of a part are admitted
+        self.memory_failure: MemoryReport | None = None  # why admit() has stopped taking the attempt's pages
+        self._memory_thread = JobThread(f"memory-{uuid[:8]}")
         self._retentions = retentions
         self._has_image = False  # as in the session's HELLO_ACK
         self._promoted: Replica | None = None  # between start() and unmap_promoted()
@@ -142,26 +153,33 @@ class ReplicaWorker:
 
     def problem(self) -> Problem | None:
         """Return why a promotion of the complete replica is likely to fail."""
-        return self._damage or self._restorer.problem() or self.disks.problem
+        return ((self._damage or self._restorer.problem()) if self._checkpoint else None) or self.disks.problem
+
+    @property
+    def _checkpoint(self) -> Replica | None:
+        """The replica's memory, if it has a committed epoch."""
+        replica = self._replica
+        return replica if replica is not None and replica.epoch is not None else None
 
     # ------------------------------------------------------------ on the server thread, while no job runs
 
     @property
     def locks(self) -> tuple[threading.RLock, ...]:
         """The locks that admit() and commit() share with a rollback, a drill, a move of the replica or a disk sync."""
-        return (self._replica.lock, *self.disks.locks) if self._replica else ()
+        return (replica.lock, *self.disks.locks) if (replica := self._checkpoint) else self.disks.locks
 
     def may_run_inline(self, part: Part) -> bool:
         """Return whether admit() and commit() of this part are short, and use only memory: no file, hypercall or other
         process. The caller holds `locks`, and calls admit() before it releases them.
         """
+        if (replica := self._checkpoint) is None:
+            is_quick = self._epoch is not None and part.final and not part[CONTEXT]  # a disk epoch after another
+        else:
+            is_quick = self._takes_pages and self._context_checked and self._committed == self._described
+            is_quick = is_quick and bool(part[CONTEXT]) and replica.is_complete and not replica.can_block(part)
         return (
-            part.work <= INLINE_WORK
-            and self._context_checked
-            and self._committed == self._described
-            and self._replica is not None
-            and self._replica.is_complete
-            and not self._replica.can_block(part)
+            is_quick
+            and part.work <= INLINE_WORK
             and not part[RESYNC]
             and not part[HOLES]
             and not part[UNCHANGED]
@@ -182,8 +200,10 @@ class ReplicaWorker:
         `has_image`: HELLO_ACK reports that this host has pages of the guest. Only then may a new replica start with
         retained memory, because the primary would otherwise not remove the pages that the guest no longer has.
         """
+        self._memory_thread.wait()
         self._detach_snapshot()
-        self._session, self._memory_lost, self._has_image = hello.session, None, has_image
+        self._session, self._memory_lost, self._has_image = hello.session, None, has_image or hello.mirrors
+        self._mirrors, self._takes_pages, self.memory_failure = hello.mirrors, not hello.mirrors, None
         self._described = GuestDescription(hello.info, hello.static_records)
         # Not shared with the server thread, which has a key object for frames.
         self._key = DigestKey(hello.digest_seed)
@@ -209,6 +229,7 @@ class ReplicaWorker:
             self._replica.max_pages = info.max_pages
             if self._replica.nr_pfns != info.nr_pfns:
                 self._close_replica()
+                self._epoch = None
 
     def open_disks(self, hello: Hello, address: str, content: Mapping[str, ContentReport]) -> OpenResult:
         """Open the disks for the session, if its primary may overwrite them, and then the replica. Return None on
@@ -224,6 +245,8 @@ class ReplicaWorker:
             code: ProblemCode = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
             temporary = isinstance(error, VolumeSizeError | VolumeReadError)
             return DisksUnusable(hello.session, str(error), temporary=temporary, code=code)
+        if hello.mirrors:
+            return None  # open_memory() follows
         try:
             self._restorer.start_context_check(hello.info, hello.static_records)  # now, to overlap the pre-copy
             # An unknown session that resumes sends no epoch.
@@ -234,6 +257,47 @@ class ReplicaWorker:
         except (CheckpointdError, OSError) as error:
             return MemoryUnavailable(hello.session, str(error))
         return None
+
+    def open_memory(self, attempt: int, report: Callable[[MemoryOpened | Exception], None]) -> None:
+        """Begin to create the replica's memory for a sync, unless it is sound, and return. `report` gets the result on
+        another thread, and admit() then takes pages.
+        """
+        self._memory_thread.wait()
+        self._attempt, self._takes_pages, self.memory_failure = attempt, False, None
+        if not self._intact:
+            self._invalidate_memory()
+        self._run_in_background(lambda: report(MemoryOpened(self._session, self._open_memory())), report)
+
+    def _open_memory(self) -> MemoryReport:
+        assert self._described is not None, "a session has started"
+        try:
+            if not self._intact:
+                self._close_replica()
+            self._context_checked = False
+            self._restorer.start_context_check(self._described.info, self._described.static_records)
+            self._prepare_replica(self._described.info)
+            self._open_replica(self._described)
+        except (CheckpointdError, OSError) as error:
+            return MemoryReport(self._attempt, problem=_memory_problem(error, 0))
+        self._takes_pages = True
+        return MemoryReport(self._attempt, has_image=bool(self._replica and self._replica.size))
+
+    def free_memory(self, report: Callable[[Exception], None]) -> None:
+        """Begin to free the replica's memory, and keep its disks. `report` gets an internal error."""
+        self._invalidate_memory()
+        self._takes_pages = False
+        self._restorer.cancel_context_check()
+        self._run_in_background(self.free, report)
+
+    def _run_in_background(self, job: Callable[[], None], report: Callable[[Exception], None]) -> None:
+        def guarded() -> None:
+            try:
+                job()
+            except Exception as error:  # noqa: BLE001 - raised by the event loop
+                report(error)
+
+        if not self._memory_thread.start(guarded):
+            job()
 
     def _open_replica(self, description: GuestDescription) -> None:
         """Create the replica unless there is one, from retained pages if possible. That may take seconds, but no epoch
@@ -277,13 +341,10 @@ class ReplicaWorker:
         """Admit a complete part to the disks and the replica. Raises DeltaBaseError, PagesDroppedError, and
         UnsupportedGuestError if this host could never start the guest. After NoSpaceError, BufferFullError or an
         error of GuestDisks.admit(), the same part may be admitted again.
+
+        In a session with disk epochs, an error of the memory is not raised. It sets `memory_failure`, and only the disk
+        writes of this part and of later ones are admitted.
         """
-        assert self._key is not None, "a session has started"
-        if part.final:
-            self._restorer.check_context(part[CONTEXT])
-            self._context_checked = True
-        if (replica := self._replica) is None:
-            raise NoSpaceError("The session has no replica. The primary starts a new one automatically.")
         self.disks.admit(
             part.epoch,
             part[WRITES],
@@ -292,11 +353,32 @@ class ReplicaWorker:
             part[RESYNC],
             part[HOLES],
             final=part.final,
-            no_replica=replica.epoch is None,
+            no_replica=self._epoch is None,
         )
         part.keep_pages()  # only now, because the volumes can hang
         if bitmaps := part[BITMAPS]:
             self.disks.baselines.inheritance.admit(bitmaps)
+        if part.end.stripped:
+            self._takes_pages = False
+        part.has_memory = self._takes_pages and not (self._mirrors and part.final and not part[CONTEXT])
+        if not part.has_memory:
+            return
+        try:
+            self._admit_memory(part)
+        except (NoSpaceError, BufferFullError, DeltaBaseError, UnsupportedGuestError) as error:
+            if not self._mirrors:
+                raise
+            self._intact &= not isinstance(error, DeltaBaseError)
+            self._takes_pages = part.has_memory = False
+            self.memory_failure = MemoryReport(self._attempt, problem=_memory_problem(error, part.epoch))
+
+    def _admit_memory(self, part: Part) -> None:
+        assert self._key is not None, "a session has started"
+        if part.final:
+            self._restorer.check_context(part[CONTEXT])
+            self._context_checked = True
+        if (replica := self._replica) is None:
+            raise NoSpaceError("The session has no replica. The primary starts a new one automatically.")
         try:
             replica.admit(part, self._key)
         except NoSpaceError:
@@ -309,27 +391,52 @@ class ReplicaWorker:
 
     def commit(self, part: Part) -> CommitDone | CommitFailed:
         """Commit an admitted final part, and return the result as an event."""
-        replica, key = self._replica, self._key
         started = self._clock()
-        intact, self._intact = self._intact, replica is None
         try:
-            if replica is None or key is None:
-                return CommitFailed(part.epoch, "the replica is gone")
             failpoints.point("secondary.before-commit")
-            audited, mismatches = replica.commit(part, key, lambda: self.disks.commit(part.epoch))
-            if not mismatches:
-                self._intact = intact
-                self._describe(self._described)
+            audited, mismatches = self._commit_checkpoint(part) if part.has_memory else self._commit_disk_epoch(part)
             failpoints.point("secondary.after-commit")
         except (CheckpointdError, OSError) as error:
+            self._intact, self._epoch = self._replica is None, None
             return CommitFailed(part.epoch, str(error))
-        self.nbytes = replica.size
         return CommitDone(part.epoch, audited, mismatches, self._clock() - started)
+
+    def _commit_checkpoint(self, part: Part) -> tuple[int, tuple[int, ...]]:
+        if (replica := self._replica) is None or self._key is None:
+            raise StateError("the replica is gone")
+        intact, self._intact = self._intact, False
+        audited, mismatches = replica.commit(part, self._key, lambda: self.disks.commit(part.epoch))
+        self._epoch, self.nbytes = part.epoch, replica.size
+        if not mismatches:
+            self._intact = intact
+            self._describe(self._described)
+        elif self._mirrors:
+            self._takes_pages = False
+        return audited, mismatches
+
+    def _commit_disk_epoch(self, part: Part) -> tuple[int, tuple[int, ...]]:
+        if replica := self._checkpoint:
+            self._memory_thread.wait()
+            if replica.has_precopy and self._takes_pages:  # merging those pages could delay the ack for seconds
+                self._takes_pages, self.memory_failure = (
+                    False,
+                    MemoryReport(self._attempt, problem=problems.PAGES_DROPPED),
+                )
+            replica.discard_precopy()
+            self._invalidate_memory()
+        self._epoch = None
+        self.disks.commit(part.epoch)
+        self._epoch = None if part.end.trial else part.epoch
+        return 0, ()
 
     @property
     def intact_epoch(self) -> int | None:
-        """The epoch of a complete replica whose commits and audits have all succeeded; otherwise None."""
+        """The committed disk epoch, or the epoch of a complete replica whose commits and audits have all succeeded;
+        otherwise None.
+        """
         replica = self._replica
+        if self._mirrors and (replica is None or replica.state is ImageState.SYNCING):
+            return self._epoch
         return replica.epoch if replica is not None and replica.is_complete and self._intact else None
 
     def _describe(self, description: GuestDescription | None) -> None:
@@ -342,15 +449,20 @@ class ReplicaWorker:
         """Verify and repair the replica's prepared domain (see Restorer.prepare()), and return any damage to the
         replica. Once found, damage is returned until the replica is dropped.
         """
+        if self._memory_thread.running:
+            return None
         if self._replica is not None and self._damage is None:
             self._damage = self._replica.damage or self._restorer.prepare(self._replica)
             self._intact &= self._damage is None
+        if self._damage and self._mirrors:
+            self._takes_pages = False
         return self._damage
 
     def open_vm(self) -> VmInstance:
         """Create a secondary VM with its disk overlay. The VM's first rollback loads the guest into it. The previous VM
         must be closed. Raises CheckpointdError and OSError.
         """
+        self._memory_thread.wait()
         if self._replica is None or self._committed is None:
             raise StateError("the replica is gone")
         with ExitStack() as undo:
@@ -377,7 +489,7 @@ class ReplicaWorker:
         description of the guest is not this session's. It also ends at the next session, drop or promotion.
         """
         self._detach_snapshot()
-        self._snapshot, replica, guest = snapshot, self._replica, self._committed
+        self._snapshot, replica, guest = snapshot, self._checkpoint, self._committed
         if replica is not None and guest is not None and guest == self._described:
             snapshot.attach(guest.info, guest.static_records, replica, self.disks.store)
         else:
@@ -391,10 +503,16 @@ class ReplicaWorker:
     def digests(self, first: int, count: int) -> bytes:
         """Return the replica's digests of `count` pfns from `first`, with the session's key; b"" without a replica."""
         assert self._key is not None, "a session has started"
+        self._memory_thread.wait()
         return self._replica.digests(self._key, first, count) if self._replica else b""
 
     def invalidate_epoch(self) -> None:
         """Invalidate the replica's epoch but keep its pages, and end any drill's snapshot and any secondary VM."""
+        self._epoch = None
+        self._invalidate_memory()
+
+    def _invalidate_memory(self) -> None:
+        self._memory_thread.wait()
         self._detach_snapshot()
         self._close_vm()
         if self._replica is not None:
@@ -404,6 +522,8 @@ class ReplicaWorker:
         """Drop the replica, and close the volumes. `retain`: keep its pages for the next full sync. `ended`: how the
         guest has shut down, if all of its last disk writes have arrived; the caller then has to call free().
         """
+        self._memory_thread.wait()
+        self._epoch = None
         self._detach_snapshot()
         self._close_vm()
         problem = self.close_disks(ended)  # first, because the engine may be waiting for this
@@ -453,7 +573,7 @@ class ReplicaWorker:
         success. `merged`: the secondary VM's disk overlay has been merged into the volumes.
         """
         try:
-            self.disks.sync_for_failover(self._replica.epoch if self._replica else None, merged=merged)
+            self.disks.sync_for_failover(self._epoch, merged=merged)
             self.disks.start_change_logs()
         except StateError as error:
             return Problem("disk-flush-failed", str(error))
@@ -498,6 +618,9 @@ class ReplicaWorker:
         """Start the guest in the failover's `term`: from the last checkpoint, or with `secondary_vm` by promoting that
         VM. `may_boot`: if that VM has ended, boot the guest from its disks.
         """
+        self._memory_thread.wait()
+        if self._checkpoint is None and self._epoch is not None:  # open_memory() has replaced a damaged checkpoint
+            return self.start_from_disks(term)
         self._detach_snapshot()
         self._restorer.cancel_context_check()  # of a session that has not completed an epoch
         try:
@@ -511,7 +634,7 @@ class ReplicaWorker:
                 return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
             started = self._promote_vm(info) if secondary_vm else self._start_checkpoint(info, self._replica)
         except VmEndedError as error:
-            return self._boot(info, partial(vm_lost_in_promotion, str(error)), permitted=may_boot)
+            return self._boot(info, partial(problems.vm_lost_in_promotion, str(error)), permitted=may_boot)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:
@@ -523,8 +646,23 @@ class ReplicaWorker:
             )
             return StartFailed(repr(error), self._clock())
         self._close_vm()
-        self._promoted, self._replica, self.nbytes = self._replica, None, 0
+        self._promoted, self._replica, self._epoch, self.nbytes = self._replica, None, None, 0
         return GuestStarted(started.domid)
+
+    def start_from_disks(self, term: int) -> GuestStarted | StartFailed:
+        """Boot a mirrored guest in the failover's `term`, from the disks of the committed epoch."""
+        assert self._described is not None, "a session has started"
+        info = self._described.info.in_term(term)
+        self._invalidate_memory()
+        self._restorer.cancel_context_check()
+        try:
+            if self.failover_log.records.load(self._uuid).has_booted_since(term):
+                return self._boot(info, lambda _: booted_meanwhile(info.name), permitted=False)
+            self.disks.sync_for_failover(self._epoch)
+            self.disks.hand_over()
+        except (CheckpointdError, OSError) as error:
+            return StartFailed(str(error), self._clock())
+        return self._boot(info, problems.boot_failed)
 
     def unmap_promoted(self) -> None:
         """Close the replica from which start() has started the guest, if any. The guest keeps the memory. This is a
@@ -553,7 +691,7 @@ class ReplicaWorker:
 
     def boot(self, info: DomainInfo) -> GuestStarted | StartFailed:
         """Boot the guest from the volumes that recover_disks() has prepared."""
-        return self._boot(info, boot_failed)
+        return self._boot(info, problems.boot_failed)
 
     def _boot(
         self, info: DomainInfo, failure: Callable[[str], Problem], *, permitted: bool = True
@@ -561,7 +699,7 @@ class ReplicaWorker:
         """Free any replica, and boot the guest from its disks if that is `permitted`. `failure` returns the problem
         for an error's text. There is only one attempt, because an operator or the agent may boot the guest afterwards.
         """
-        error_text = ""
+        error_text, self._epoch = "", None
         try:
             self.free()  # its epoch is older than the volumes
             if permitted:
@@ -604,10 +742,12 @@ class ReplicaWorker:
 
     def destroy_unfinished_domain(self) -> None:
         """Destroy what a failed start has left. Call this only if the guest has never run here."""
+        self._memory_thread.wait()
         self._restorer.purge(self._uuid)
 
     def close(self) -> None:
         """Close the replica and the disks at the exit of the process, or after an internal error."""
+        self._memory_thread.wait()
         with ExitStack() as stack:  # after any error, the next driver needs the volumes and the memory
             stack.callback(self.disks.close)
             stack.callback(self._flush_before_close)
@@ -653,3 +793,14 @@ class ReplicaWorker:
                 replica.close()
         finally:
             self.nbytes = 0  # last, or a resync would be refused for the memory that is being freed
+
+
+def _memory_problem(error: Exception, epoch: int) -> Problem:
+    """Return the problem to report for an `error` in creating the replica's memory, or in admitting `epoch` to it."""
+    match error:
+        case DeltaBaseError():
+            return problems.delta_mismatch(epoch, str(error))
+        case UnsupportedGuestError():
+            return problems.context_rejected(str(error))
+        case _:
+            return problems.memory_unavailable(str(error))

@@ -33,6 +33,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.fitness import Fault, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
+from checkpointd.wire.messages import MemoryReport
 
 if TYPE_CHECKING:
     from checkpointd.wire.messages import Hello
@@ -69,6 +70,7 @@ class HelloReceived:
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
     needs_setup: bool = False  # disks or a domain have to be opened, so the reply waits for SessionOpened
     lossless: bool = False  # as in the HELLO
+    mirrors: bool = False  # as in the HELLO
     awaits_storage: bool = False  # as in the HELLO
     has_disks: bool = False  # the ownership record lists a replica of the disks of the engine's domain, in its term
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
@@ -111,6 +113,32 @@ class PartComplete(SessionEvent):
     final: bool
     _: KW_ONLY
     needs_journal: bool = False  # a final part whose epoch changes a disk
+    has_memory: bool = True  # a final part is a checkpoint; otherwise only its disk writes are committed
+    trial: bool = False  # as in PART_END
+    memory: MemoryReport | None = None  # the failure because of which its pages were dropped
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryRequested(SessionEvent):
+    """The primary has sent MEMORY_REQUEST."""
+
+    attempt: int
+    wanted: bool
+    shortage: Problem | None = None  # this host does not have the memory, the CPU or the Xen for a replica
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryOpened(SessionEvent):
+    """OpenMemory has ended, with the result `report`."""
+
+    report: MemoryReport
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryDamaged:
+    """The replica's pages can no longer be trusted. Its disks are not affected."""
+
+    problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,7 +371,7 @@ SecondaryEvent = (
     | InvalidateReceived | EndReceived | EngineLostReceived | OutputMatched | HelloReceived | EpochAborted
     | CommitFailed | ReplicaDamaged | SwitchoverRequested | HandoverReceived | DisksFlushed | GuestStarted | StartFailed
     | GuestPolled | BootPermitted | EvictionRequested | OverrideRequested | ExitRequested | FitnessChanged
-    | BootRequested
+    | BootRequested | MemoryRequested | MemoryOpened | MemoryDamaged
     | HelloDuringExit | SecondaryVmEnded | RecordStored | RecordFailed
 )  # fmt: skip
 
@@ -399,6 +427,23 @@ class SendOutputAck:
     base: int
     output_epoch: int
     count: int
+
+
+@dataclass(frozen=True, slots=True)
+class SendMemoryReport:
+    report: MemoryReport
+
+
+@dataclass(frozen=True, slots=True)
+class OpenMemory:
+    """Create the replica's memory unless it is sound, and then accept the pages of `attempt`. Result: MemoryOpened."""
+
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class FreeMemory:
+    """Free the replica's memory, because the primary sends only disk epochs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,6 +509,7 @@ class StartGuest:
     _: KW_ONLY
     secondary_vm: bool = False  # promote the secondary VM whose base is `epoch`, not that checkpoint
     may_boot: bool = True  # boot the guest from the disks of that VM if it has ended
+    has_memory: bool = True  # otherwise `epoch` is a disk epoch, and the guest is booted
 
 
 @dataclass(frozen=True, slots=True)
@@ -489,12 +535,15 @@ class LogExitDelay:
 # The messages to a primary. A plain one needs nothing from the driver but the connection (translation.py).
 PlainReply = (
     SendNoReplica | SendResyncRequest | SendInvalidated | SendEngineLostAck | SendShutdownRequest | SendSwitchoverReply
-)
+    | SendMemoryReport
+)  # fmt: skip
 Reply = PlainReply | SendHelloAck | SendHeartbeatAck | SendRefused | SendAck | SendOutputAck
 Instruction = (
     Reply
     | BeginSession
     | Commit
+    | OpenMemory
+    | FreeMemory
     | InvalidateEpoch
     | DropReplica
     | FlushDisks

@@ -28,6 +28,9 @@ arbiter and the stored ownership record direct.
 | any but promoting | invalidated | an operator discards the copy, or boots its disks | _on_eviction |
 | any | invalidated, waiting | any other later term is stored | _obey, _on_term_adopted |
 
+The replica is a checkpoint or a disk epoch (docs/design/mirroring.md). All transitions are the same for both, but the
+guest is booted from a disk epoch.
+
 After an interrupted failover, the next process starts in `promoting` if the claim has won, in `claimed` if it is only
 stored, and otherwise in `failover-interrupted`. invariants.py lists what each state may hold.
 """
@@ -64,6 +67,7 @@ from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util import failpoints
 from checkpointd.util.fitness import NO_EVIDENCE, Resource
 from checkpointd.util.problem import Problem, ProblemCode
+from checkpointd.wire.messages import MemoryReport
 
 # ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
 # and waits for 2 s before it creates the new one.
@@ -200,6 +204,13 @@ class SecondaryMachine(MachineState):
                 self._reject_replica(problems.commit_failed(epoch, error))
             case ev.ReplicaDamaged(problem):
                 self._on_damage(problem)
+            case ev.MemoryRequested():
+                self._on_memory_requested(event)
+            case ev.MemoryOpened(_, report):
+                self._report_memory(report)
+            case ev.MemoryDamaged(problem):
+                if not self._drop_memory(problem):
+                    self._on_damage(problem)
             case ev.DisksUnusable():
                 self._on_disks_unusable(event)
             case ev.ContextRejected():
@@ -372,6 +383,7 @@ class SecondaryMachine(MachineState):
         session.refused = None
         session.handover = None  # the new engine repeats it, unless it was lost with the run directory
         session.unsent_ack, session.lossless, session.has_last_writes = None, hello.lossless, False
+        session.mirrors, session.attempt, session.report, session.is_freed = hello.mirrors, 0, None, False
         self.up_to_date.discard_replies()
         if not hello.lossless:
             self.up_to_date.clear()
@@ -428,17 +440,26 @@ class SecondaryMachine(MachineState):
             self._request_resync()
         elif self.state is SecondaryState.PEER_LOST:
             self._defer(part)  # a stream of epochs must not postpone the failover indefinitely
-        elif not part.final:
-            self._emit(ev.SendAck(part.epoch, part.part, final=False))
+        elif part.trial and self.session.replica_epoch is not None:
+            self._reject_replica(problems.TRIAL_AFTER_REPLICA)
         else:
-            session = self.session
-            session.acked = part.epoch
-            session.unsent_ack, session.awaits_journal = ev.SendAck(part.epoch, part.part, True), part.needs_journal
-            self._send_ack()  # first, because clients are waiting
-            session.supersede_vm()  # this epoch covers all acknowledged output of the VM
+            if part.final:
+                self._ack_epoch(part)
+            else:
+                self._emit(ev.SendAck(part.epoch, part.part, final=False))
+            if (failure := part.memory) and failure.problem and failure.attempt == self.session.attempt:
+                self._drop_memory(failure.problem)
+
+    def _ack_epoch(self, part: ev.PartComplete) -> None:
+        session = self.session
+        session.acked, session.is_trial, session.has_memory = part.epoch, part.trial, part.has_memory
+        session.unsent_ack, session.awaits_journal = ev.SendAck(part.epoch, part.part, True), part.needs_journal
+        self._send_ack()  # first, because clients are waiting
+        session.supersede_vm()  # this epoch covers all acknowledged output of the VM
+        if not part.trial:
             self.pending.append(part.epoch)
-            self.next_epoch = max(self.next_epoch, part.epoch + 1)
-            self._emit(ev.Commit(part.epoch, write_ahead=part.needs_journal))
+        self.next_epoch = max(self.next_epoch, part.epoch + 1)
+        self._emit(ev.Commit(part.epoch, write_ahead=part.needs_journal))
 
     def _send_ack(self) -> None:
         """Send the pending ack of the last epoch, if its disk writes are durable and no claim has begun. If the arbiter
@@ -447,7 +468,7 @@ class SecondaryMachine(MachineState):
         session = self.session
         if session.unsent_ack is None or session.awaits_journal or self.is_past_claim:
             return
-        if not (session.lossless and self.arbiter.boots_from_disks) or self.up_to_date.set():
+        if session.is_trial or not (session.lossless and self.arbiter.boots_from_disks) or self.up_to_date.set():
             self._emit(session.unsent_ack)
             session.unsent_ack = None
 
@@ -467,8 +488,10 @@ class SecondaryMachine(MachineState):
         if not self._awaits_commit(epoch, failed=bool(event.mismatches)):
             return
         if event.mismatches:
-            self._reject_replica(problems.audit_failed(epoch, event.audited, event.mismatches))
-            return
+            problem = problems.audit_failed(epoch, event.audited, event.mismatches)
+            if epoch not in self.pending or not self._drop_memory(problem):
+                self._reject_replica(problem)
+                return
         self.pending.remove(epoch)
         self.session.committed = epoch
         self._report(a.EpochCommitted(epoch, of_session=epoch >= self.session.first_epoch))
@@ -496,6 +519,48 @@ class SecondaryMachine(MachineState):
         """Ask the primary for a new session with a full sync, if one is required."""
         if self.session.epochs is EpochAcceptance.NEEDS_RESYNC and self.session.resync_reason:
             self._reply(ev.SendResyncRequest(self.session.resync_reason.message))
+
+    # ------------------------------------------------------------ the memory, in a session with disk epochs
+
+    def _on_memory_requested(self, request: ev.MemoryRequested) -> None:
+        """Open the replica's memory for a new attempt, repeat the report on the present one, or free the memory."""
+        session = self.session
+        if not (session.mirrors and self.accepts_epochs) or self.is_opening or request.attempt < session.attempt:
+            return
+        if not request.wanted:
+            if not (session.is_freed or (session.has_memory and session.replica_epoch is not None)):
+                session.is_freed = True
+                self._emit(ev.FreeMemory())
+        elif request.attempt > session.attempt:
+            session.attempt, session.report, session.is_freed = request.attempt, None, False
+            if request.shortage:
+                self._report_memory(MemoryReport(request.attempt, problem=request.shortage))
+            else:
+                self._emit(ev.OpenMemory(request.attempt))
+        elif session.report:
+            self._emit(ev.SendMemoryReport(session.report))
+
+    def _report_memory(self, report: MemoryReport) -> None:
+        """Send the state of the present attempt to the primary. An attempt that has failed stays so."""
+        last = self.session.report
+        if report.attempt == self.session.attempt != 0 and not (last and last.problem):
+            self.session.report = report
+            self._emit(ev.SendMemoryReport(report))
+
+    def _drop_memory(self, cause: Problem) -> bool:
+        """Give up the replica's memory, and keep its disks for a boot. Return False if that is not possible: the
+        session has no disk epochs, a secondary VM is ahead of the disks, or a planned move needs the memory.
+        """
+        session = self.session
+        is_planned = self.handover and not self.yielded_for
+        if not session.mirrors or session.needs_overlay or is_planned or self.is_idle or self.failed_over:
+            return False
+        if session.has_memory or not (session.report and session.report.problem):
+            self._emit(ev.Alarm(problems.memory_dropped(cause)))
+        session.has_memory = False
+        if session.attempt:
+            self._report_memory(MemoryReport(session.attempt, problem=cause))
+        return True
 
     # ------------------------------------------------------------ invalidation
 
@@ -754,6 +819,8 @@ class SecondaryMachine(MachineState):
                 return
             if self.defects:  # the old guest is the better copy
                 self._reject_replica(self.defects[0])
+            elif not (self.session.has_memory or event.fault):  # only a yield is worth a reboot
+                self._reject_replica(problems.HANDOVER_WITHOUT_MEMORY)
             else:
                 self.session.handover, self.session.handover_fault = event.epoch, event.fault
                 self._relinquish(event)
@@ -987,7 +1054,10 @@ class SecondaryMachine(MachineState):
         else:
             self._emit(
                 ev.StartGuest(
-                    self.committed, secondary_vm=self.session.needs_overlay, may_boot=self.arbiter.may_boot(self.record)
+                    self.committed,
+                    secondary_vm=self.session.needs_overlay,
+                    may_boot=self.arbiter.may_boot(self.record),
+                    has_memory=self.session.has_memory,
                 )
             )
 

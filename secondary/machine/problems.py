@@ -82,6 +82,18 @@ def resync_required(cause: Problem) -> Problem:
     return Problem(cause.code, f"{sentence(cause.message)} The replica is invalidated. A resync follows.", cause.hint)
 
 
+def memory_dropped(cause: Problem) -> Problem:
+    text = f"{sentence(cause.message)} The guest stays mirrored, and its memory is synced again."
+    return Problem(cause.code, text, cause.hint)
+
+
+TRIAL_AFTER_REPLICA = Problem("protocol-error", "The primary has stopped buffering output without notice.", _REPORT)
+PAGES_DROPPED = Problem("replica-unavailable", "A disk epoch has replaced the checkpoint and its pre-copy parts.")
+HANDOVER_WITHOUT_MEMORY = Problem(
+    "replica-unavailable", "The replica has lost the guest's memory, so the guest would have to reboot."
+)
+
+
 def disks_unusable(error: str) -> Problem:
     return Problem("disks-unusable", error)
 

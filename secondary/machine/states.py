@@ -19,6 +19,7 @@ from checkpointd.secondary.machine.takeover import TakeoverTimers
 from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util.fitness import NO_EVIDENCE, Fault
 from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import MemoryReport
 
 if TYPE_CHECKING:
     from checkpointd.secondary.machine.events import HelloReceived, Instruction, SecondaryEvent, SendAck
@@ -73,6 +74,13 @@ class SessionState:
     _: KW_ONLY
     awaits_journal: bool = False  # EpochDurable has not arrived for `unsent_ack`
     lossless: bool = False  # as in the session's HELLO
+    mirrors: bool = False  # the same
+    has_memory: bool = True  # `replica_epoch` is a sound checkpoint; otherwise a failover boots the guest
+    is_trial: bool = False  # `acked` is a trial epoch, which is committed, but is no replica
+    # The replica's memory in a session with disk epochs:
+    attempt: int = 0  # as in the last MEMORY_REQUEST
+    report: MemoryReport | None = None  # on that attempt; None: the memory is being created
+    is_freed: bool = False  # since that request
     postponed: bool = False  # as in the last BeginSession
     # The guest's domain has ended, and all of its writes have arrived. The disks stay up to date until its next boot.
     has_last_writes: bool = False
@@ -95,8 +103,8 @@ class SessionState:
 
     @property
     def copy(self) -> str:
-        """What a failover would start the guest from: "checkpoint", "secondary-vm", or the "disks" of an ended VM."""
-        return "disks" if self.boots else "secondary-vm" if self.output_acked else "checkpoint"
+        """What a failover would start the guest from: "checkpoint", "secondary-vm", or the "disks"."""
+        return "disks" if self.boots or not self.has_memory else "secondary-vm" if self.output_acked else "checkpoint"
 
     @property
     def needs_overlay(self) -> bool:
@@ -280,7 +288,7 @@ class MachineState:
         `standby` that accepts epochs, with no handover, lost secondary VM or write of the record in progress.
         """
         healthy = self.state is SecondaryState.STANDBY and self.accepts_epochs and not self.suspect
-        return healthy and not (self.writing or self.handover or self.session.vm_lost)
+        return healthy and self.session.has_memory and not (self.writing or self.handover or self.session.vm_lost)
 
     @property
     def promotes_vm(self) -> bool:

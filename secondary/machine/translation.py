@@ -54,5 +54,7 @@ def to_message(reply: ev.PlainReply, session: int) -> messages.FromSecondary:
             return messages.ShutdownRequest(reply.session)
         case ev.SendSwitchoverReply(problem):
             return messages.SwitchoverReply(problem)
+        case ev.SendMemoryReport(report):
+            return report
         case _:
             assert_never(reply)

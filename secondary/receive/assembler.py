@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from checkpointd.secondary.receive.budget import Budget, Reservation
-from checkpointd.secondary.receive.content import SECTIONS, Part, Section
+from checkpointd.secondary.receive.content import CONTEXT, SECTIONS, Part, Section
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.wire.compression import FrameCodec
 from checkpointd.wire.frames import U32_MAX, BytesLike, Digester, FrameError, Header, Kind, PartEnd, check_digest
@@ -41,6 +41,8 @@ class PartBuffer:
         `urgent`: the guest has a replica, which gives it precedence. Raises FrameError.
         """
         if self.end and sequence >= self.end.frames:
+            if self.end.stripped:  # it has come late, on the previous connection
+                return
             raise FrameError("sequence", f"is {sequence} of {self.end.frames} frames")
         size = self._size + len(payload) + FRAME_OVERHEAD
         if size > self._limit:
@@ -55,6 +57,13 @@ class PartBuffer:
         """Store `end`, the PART_END frame that gives this part's number of frames and bytes. Raises FrameError."""
         if _size(end) > self._limit:
             raise FrameError("nbytes", f"is {end.nbytes}, which exceeds the limit of {self._limit}")
+        if self.end and self.end.stripped:  # the original one has come late
+            return
+        if end.stripped:
+            self.frames = {sequence: frame for sequence, frame in self.frames.items() if sequence < end.frames}
+            self._size = sum(len(payload) + FRAME_OVERHEAD for _, payload in self.frames.values())
+            self.starved = False  # its frames are requested again, and may fit now
+            self.memory.resize(self._size)
         if any(sequence >= end.frames for sequence in self.frames):
             raise FrameError("frames", f"is {end.frames}, but a later frame has arrived")
         self.end = end
@@ -73,8 +82,10 @@ class PartBuffer:
             self._clear()
             self.memory.resize(0)
 
-    def join(self) -> Part | None:
-        """Return the Part once all frames have arrived, and pass it their memory reservation. Raises FrameError."""
+    def join(self, *, mirrors: bool) -> Part | None:
+        """Return the Part once all frames have arrived, and pass it their memory reservation. `mirrors`: the session
+        may have disk epochs. Raises FrameError.
+        """
         end = self.end
         if end is None or len(self.frames) < end.frames:
             return None
@@ -88,9 +99,12 @@ class PartBuffer:
         for section in SECTIONS.values():
             if section.final and not end.final and section in frames:
                 raise FrameError(section.kind.name, "is allowed only in the final part")
-            if section.needed and end.final and section not in frames:
-                raise FrameError(section.kind.name, "is missing from the final part")
-        part = Part(self.epoch, self.number, end.final, self.memory, {each: each.join(frames[each]) for each in frames})
+        if not mirrors and end.final and CONTEXT not in frames:
+            raise FrameError("CONTEXT", "is missing from the final part")
+        if not mirrors and (end.stripped or end.trial):
+            raise FrameError("flags of PART_END", "need a session with disk epochs")
+        content = {each: each.join(frames[each]) for each in frames}
+        part = Part(self.epoch, self.number, end.final, self.memory, content, end)
         self.memory.resize(self._size)  # claim_rest() may have reserved more
         self.complete = True
         self._clear()
@@ -142,15 +156,18 @@ class EpochAssembler:
         *,
         first_epoch: int,
         urgent: Callable[[], bool] = lambda: False,
+        mirrors: bool = False,
     ) -> None:
         """Start at `first_epoch`, and ignore the frames of earlier epochs. `urgent` returns whether the guest has a
         replica, which gives its parts precedence in `budget`, the memory that all guests share for received frames.
+        `mirrors`: as in the session's HELLO.
         """
         self._info = info
         self._key = key
         self._codec = FrameCodec()
         self._budget = budget
         self._urgent = urgent
+        self._mirrors = mirrors
         self._current = PartBuffer(first_epoch, 0, budget)
         self._next: PartBuffer | None = None  # only while `_current` is complete
         self._last: Ack | None = None  # of the last epoch that was acked
@@ -194,7 +211,7 @@ class EpochAssembler:
             return Missing(*at, ())  # stops the primary from sending the rest
         if buffer is self._next:
             return None
-        return self._completed() if ends else buffer.join()
+        return self._completed() if ends else buffer.join(mirrors=self._mirrors)
 
     def query(self, epoch: int, part: int) -> Missing | Ack | None:
         """Return the reply to the primary's QUERY about a part: its missing frames, or its ack.
@@ -273,7 +290,7 @@ class EpochAssembler:
         Return None while it waits for memory.
         """
         buffer = self._current
-        return buffer.join() or (None if buffer.starved else Missing(*self.current, buffer.gaps()))
+        return buffer.join(mirrors=self._mirrors) or (None if buffer.starved else Missing(*self.current, buffer.gaps()))
 
     def _keep(self, buffer: PartBuffer, header: Header, payload: BytesLike) -> None:
         kind = header.kind

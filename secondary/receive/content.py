@@ -22,7 +22,7 @@ from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import StateError, StreamError
 from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.device_state import DeviceDelta
-from checkpointd.wire.frames import AUDIT_ENTRY, BytesLike, FrameError, Kind
+from checkpointd.wire.frames import AUDIT_ENTRY, BytesLike, FrameError, Kind, PartEnd
 from checkpointd.wire.resync_state import ResumePoint
 from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.records import split_records
@@ -42,7 +42,6 @@ class Section(Generic[Joined]):
     check: Callable[[BytesLike, DomainInfo], str | None] = lambda _, __: None
     _: KW_ONLY
     final: bool = False  # only the final part of an epoch has this content
-    needed: bool = False  # every final part has it
 
 
 class _PerThread(threading.local):
@@ -118,7 +117,7 @@ ZERO: Section[list[BytesLike]] = Section(Kind.ZERO, list, partial(_words_fault, 
 UNPOPULATED: Section[list[BytesLike]] = Section(
     Kind.UNPOPULATED, list, partial(_words_fault, with_data=False)
 )  # pfn words
-CONTEXT: Section[bytes] = Section(Kind.CONTEXT, _records, final=True, needed=True)  # registers, platform devices
+CONTEXT: Section[bytes] = Section(Kind.CONTEXT, _records, final=True)  # registers, platform devices
 DEVICES: Section[bytes] = Section(Kind.DEVICES, _devices, final=True)  # the device model's state
 DEVICES_DELTA: Section[DeviceDelta | None] = Section(  # its changes; the admission converts them to DEVICES
     Kind.DEVICES_DELTA,
@@ -177,6 +176,8 @@ class Part:
     final: bool  # the last part of its epoch; the others are pre-copy parts
     memory: Reservation  # released by EpochReceiver, once
     content: dict[Section[Any], Any] = field(default_factory=dict)
+    end: PartEnd = PartEnd(0, False, 0)  # noqa: RUF009 - frozen
+    has_memory: bool = True  # its pages are applied, and a final part is a checkpoint; set by the admission
     _keeps_pages: bool | None = field(default=None, init=False)  # None: before keep_pages() or drop_pages()
     _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)  # for that field
 

@@ -71,6 +71,11 @@ class Replica(Image):
         """Whether the image is exactly one committed epoch."""
         return self.state is ImageState.COMPLETE
 
+    @property
+    def has_precopy(self) -> bool:
+        """Whether pre-copy parts are buffered beside the committed epoch."""
+        return self._precopy is not None
+
     def digests(self, key: native.DigestKey, first: int, count: int) -> bytes:
         """Return the concatenated digests of `count` pages from pfn `first`, computed with `key`.
 

@@ -245,7 +245,10 @@ static bool append(struct ck_write_log *wlog, const struct ck_write *write, cons
         *index_entry(wlog, write->disk, block) =
             (struct block_entry){ write->epoch, write->disk, block, place };
     STORE(state->head, place + size);
-    if (wlog->wanted >= 0 && wlog->signalled != write->epoch && place + size - tail > state->ring_bytes / 2) {
+    uint64_t limit = LOAD(state->mirror_limit);
+
+    if (wlog->wanted >= 0 && wlog->signalled != write->epoch
+        && place + size - tail > (limit ? limit : state->ring_bytes) / 2) {
         wlog->signalled = write->epoch;
         event_signal(wlog->wanted);
     }
@@ -308,8 +311,10 @@ static void wait_briefly(struct ck_write_log_state *state)
 
 static bool must_delay(const struct ck_write_log_state *state)
 {
-    return state->head - LOAD(state->tail) > LOAD(state->soft_limit) && LOAD(state->taking) && !LOAD(state->lost)
-           && has_lease(state);
+    uint64_t limit = LOAD(state->mirror_limit);
+
+    return state->head - LOAD(state->tail) > (limit ? limit : LOAD(state->soft_limit)) && LOAD(state->taking)
+           && !LOAD(state->lost) && has_lease(state);
 }
 
 int ck_write_log_delay(struct ck_write_log *wlog, int64_t timeout_ns)

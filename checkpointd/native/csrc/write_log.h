@@ -73,6 +73,7 @@ struct ck_write_log_state {
     uint64_t copy_stop;             /* the copy pauses while `copy_left` is at most this; 0: never */
     int64_t lease_end_ns;           /* backpressure applies until this time of ck_now_ns() */
     uint64_t soft_limit;            /* bytes of records above which ck_write_log_delay() waits */
+    uint64_t mirror_limit;          /* replaces `soft_limit` while disk epochs carry the writes; 0: they do not */
     /* Changed by the writer. */
     uint64_t waiting;               /* 1: it waits until the primary frees records */
 };
@@ -83,7 +84,8 @@ struct ck_write_log;
  * `ring_bytes`: a power of two, at least 4 * CK_WRITE_MAX. */
 int ck_write_log_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes);
 /* Map a write log. `wanted`: an eventfd that requests a checkpoint, signalled once in each epoch in which the ring is
- * more than half full; -1: none. The caller keeps both descriptors. 0 or a negative errno. */
+ * more than half full, or has half of `mirror_limit`; -1: none.
+ * The caller keeps both descriptors. 0 or a negative errno. */
 int ck_write_log_map(int fd, int wanted, struct ck_write_log **out);
 void ck_write_log_free(struct ck_write_log *wlog);
 struct ck_write_log_state *ck_write_log_state(struct ck_write_log *wlog);

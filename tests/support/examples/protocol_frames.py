@@ -69,6 +69,7 @@ CONTROL: list[m.Message] = [
     m.SwitchoverRequest(),
     m.Handover(12, _UUID),
     m.ColoRequest(2),
+    m.MemoryRequest(2, wanted=True),
     m.SyncRequest(1 << 30, short=True),
     m.LearnerHello(SESSION, TERM, _INFO, SEED, ("0011223344556677",), DiskLineage({"xvda": "8899aabbccddeeff"})),
     m.SyncPoint(12),
@@ -92,6 +93,7 @@ CONTROL: list[m.Message] = [
     m.ContentRequest({"xvda": ((512, 512),)}),
     m.SwitchoverReply(_PROBLEM),
     m.HandoverReply(m.HandoverOutcome.DECLINED, _PROBLEM),
+    m.MemoryReport(2, has_image=True, problem=_PROBLEM),
     m.ColoReport(2, m.SecondaryVmState.DIVERGED, 12, 1000, "payload", _PROBLEM, lost=True),
     m.CheckReply(
         "1.0",

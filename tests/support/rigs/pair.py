@@ -427,10 +427,10 @@ class Secondary:
 
 @dataclass(frozen=True)
 class GatedLinks(SecondaryLinks):
-    gate: Gate
+    gates: list[Gate]  # that of the parts, and that of the digests
 
     def bulk(self, control: ControlLink, clock: object) -> Gate:
-        return self.gate
+        return self.gates.pop(0)
 
 
 class Engine:
@@ -482,7 +482,7 @@ class Engine:
                 guest.info.uuid,
                 lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(address, domain.info.disks),
             )
-            self.gate = Gate(context, endpoint, own)
+            self.gate, self.digests_gate = Gate(context, endpoint, own), Gate(context, endpoint, own)
             self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(PrimaryState))
             self.clock = SkippingClock(step_ns=EXPIRY_NS)  # in one step, because a tick may wait for a stopped guest
             self.options = PrimaryOptions(
@@ -501,7 +501,7 @@ class Engine:
                 record=EngineRecord(records, domain.info, PairOwnerArbiter()),
                 stored=record,
                 epochs=EpochAllocator(records, guest.info.uuid),
-                links=GatedLinks(context, endpoint, own, self.gate),
+                links=GatedLinks(context, endpoint, own, [self.gate, self.digests_gate]),
                 observer=self,
                 replicated=record.next_epoch > 1,
                 clock=self.clock,

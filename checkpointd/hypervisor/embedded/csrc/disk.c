@@ -131,6 +131,9 @@ static int write_block(struct disk *disk, const void *data, uint64_t offset)
  * of them earlier attempts have logged. All are written again, because a failed flush may drop any of them. */
 static int write_batch(struct disk *disk, const struct disk_io *writes, uint32_t nr, uint32_t era, uint32_t *logged)
 {
+    /* No timeout limits a request here, so only disk epochs need a delay before the ring is full. */
+    if (__atomic_load_n(&ck_write_log_state(disk->wlog)->mirror_limit, __ATOMIC_SEQ_CST))
+        ck_write_log_delay(disk->wlog, LOG_TIMEOUT_NS);
     io_step(disk);
     int rc = write_intent(disk, writes, nr, era);
     io_step(disk);
