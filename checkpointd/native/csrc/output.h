@@ -3,7 +3,7 @@
  * disk writes. The Python half is net/base.py.
  *
  * The pause closes its outputs in order, after all memory is staged and while the guest is still suspended. Earlier
- * output belongs to this epoch, later output to the next.
+ * output belongs to this epoch, later output to the next. A disk epoch closes them while the guest runs.
  *
  * If an output fails to close, the pause fails: the guest resumes, and its dirty pages go into the next epoch. Outputs
  * that were already closed are not rolled back. Their numbers are never acknowledged, but the next number covers them.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import select
 import socket
@@ -10,7 +9,7 @@ import socket
 import pytest
 
 from checkpointd.devices.net.base import OutputBuffer
-from checkpointd.hypervisor.embedded.lib import ffi
+from checkpointd.native.output import close_epoch
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.backends import EmbeddedRig, nothing_received, sender, wait_buffered
 from tests.support.rigs.host_processes import free_port, wait_step
@@ -87,11 +86,11 @@ def signalled(output: OutputBuffer, timeout: float = TIMEOUT) -> bool:
     return bool(select.select([output], [], [], timeout)[0])
 
 
-def test_closing_epoch_requires_suspended_guest(backend: EmbeddedRig) -> None:
+def test_epoch_closes_while_the_guest_runs(backend: EmbeddedRig) -> None:
     domain, table = backend.attach(backend.guest("dirty:100@100"))
-    assert table.output.close(table.output.self, ffi.new("uint64_t *")) == -errno.EINVAL
-    assert not domain.output.stats().buffering
-    assert table.epoch() == 1
+    assert close_epoch(domain.output.table) == 1
+    assert domain.output.stats().buffering
+    assert table.epoch() == 2
 
 
 def test_unplug_releases_all_and_stops_buffering_until_next_epoch(backend: EmbeddedRig, client: socket.socket) -> None:

@@ -73,9 +73,9 @@ def test_checkpoint_includes_disk_writes_with_or_without_output(disks: FakeDisks
     staged, _, checkpointer = staged_with(disks, output_closed)
     assert isinstance(staged, e.Staged)
     assert staged.closed == (output_closed[0] if output_closed else None)
-    assert records([frame.payload for frame in checkpointer.part(e.SendPart(0, 1, 0, True)) if frame.kind is Kind.WRITES]) == [
-        (0, 0, b"x" * 4096)
-    ]
+    assert records(
+        [frame.payload for frame in checkpointer.part(e.SendPart(0, 1, 0, True)) if frame.kind is Kind.WRITES]
+    ) == [(0, 0, b"x" * 4096)]
     assert staged.writes == 4096 + 32 + PACKED_MIN + 1
 
 

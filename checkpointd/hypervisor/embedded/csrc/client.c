@@ -346,8 +346,6 @@ static int output_close(void *self, uint64_t *closed)
 
     if (fault_pass(&client->faults, FAULT_OUTPUT_CLOSE) != 0)
         return -EIO;
-    if (!suspended(client))
-        return -EINVAL;
     *closed = ck_packet_ring_close_epoch(&client->control->output);
     return 0;
 }

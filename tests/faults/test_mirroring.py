@@ -1,0 +1,157 @@
+"""The level `mirrored` with real daemons: when it begins, what ends only the memory, and the boot after a failure."""
+
+from __future__ import annotations
+
+import errno
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from checkpointd.hypervisor.base import NoSpaceError
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
+from checkpointd.wire.frames import Kind
+from tests.support.harness.clock import NEVER_NS, ON_REQUEST_NS
+from tests.support.harness.processes import until
+from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
+
+pytestmark = pytest.mark.slow
+
+DISK = 2 << 20  # bytes
+KEYS = ["a", "b", "c"]
+
+
+def save_keys(guest: Guest, value: str) -> None:
+    client = guest.client(value)
+    for key in KEYS:
+        client.set(key, value)
+        client.save(key)
+
+
+def assert_boots_with(value: str, guest: Guest, secondary: Secondary) -> None:
+    """Fail the owner, and check that the standby boots the guest with each saved key, and without its memory."""
+    guest.client("volatile").set("unsaved", value)
+    guest.kill()
+    secondary.drop_control_messages()
+    secondary.expire(guest, "active")
+    client = guest.client("reader")
+    assert [client.get(key).value for key in KEYS] == [value] * len(KEYS)
+    assert client.get("unsaved").value != value
+
+
+def mirrored(pair: Pair, **options) -> tuple[Guest, Secondary, Engine]:
+    guest, secondary = pair.guest(disk=DISK), pair.secondary()
+    engine = pair.engine(guest, secondary, **options)
+    engine.wait("mirrored")
+    return guest, secondary, engine
+
+
+@pytest.mark.representative
+def test_mode_disks_boots_with_each_confirmed_write(pair: Pair) -> None:
+    guest, secondary, engine = mirrored(pair, mode="disks")
+    save_keys(guest, "one")
+    status = secondary.wait(guest, "standby")
+    assert (status.copy_to_promote, status.replica_bytes) == ("disks", 0)
+    assert "protected" not in engine.states
+    assert_boots_with("one", guest, secondary)
+
+
+def test_output_waits_for_the_ack_of_a_disk_epoch(pair: Pair) -> None:
+    guest, secondary, engine = mirrored(pair, mode="disks")
+    acks, transport = secondary.acks(guest), guest.transport()
+    acks.lose = True
+    before = guest.step
+    transport.send(b"user 1 set key value")
+    until(lambda: guest.step > before and engine.machine.in_flight, "a disk epoch in flight")
+    assert transport.receive(0) is None
+    acks.stop()
+    until(lambda: transport.receive(0.01), "the reply")
+
+
+def test_sync_passes_through_mirrored(pair: Pair) -> None:
+    _, _, engine = pair.protected(disk=DISK)
+    assert engine.states[-3:] == ["syncing", "mirrored", "protected"]
+
+
+@pytest.mark.representative
+def test_owner_fails_during_the_memory_sync(pair: Pair) -> None:
+    guest, secondary, engine = mirrored(pair, mode="disks")
+    engine.machine._next_arena = lambda: None  # disk epochs do not use it, so only the pre-copy stalls
+    engine.reload(mode="remus")
+    until(lambda: engine.machine._memory.step.name == "REPLICATING", "the memory's replica")
+    save_keys(guest, "one")
+    assert engine.settle().state == "mirrored"
+    assert_boots_with("one", guest, secondary)
+
+
+def test_mode_changes_without_a_resync(pair: Pair) -> None:
+    guest, secondary, engine = pair.protected(disk=DISK)
+    states, sent = len(engine.states), engine.gate.disk_bytes
+    for _ in range(2):
+        engine.reload(mode="disks")
+        engine.wait("mirrored")
+        until(lambda: secondary.status(guest).replica_bytes == 0, "the release of the replica's memory")
+        engine.reload(mode="remus")
+        engine.wait("protected")
+        engine.committed()
+        assert not secondary.replica(guest).difference
+    assert engine.states[states:] == ["mirrored", "protected"] * 2
+    assert engine.gate.disk_bytes == sent
+
+
+def test_stalled_pages_give_up_only_the_memory(pair: Pair) -> None:
+    guest, secondary, engine = pair.protected(disk=DISK, max_output_delay=ON_REQUEST_NS, peer_timeout=NEVER_NS)
+    states = len(engine.states)
+    engine.gate.hold(lambda header: header.kind is Kind.CONTEXT)
+    with ThreadPoolExecutor() as pool:
+        reply = pool.submit(guest.client("user").set, "key", "value")
+        until(lambda: engine.gate.waiting and engine.service._stats.output_waiting(), "a waiting client")
+        engine.clock.advance(ON_REQUEST_NS * 2 // 3)
+        assert reply.result().version == 1
+    engine.gate.let_go()
+    engine.wait("protected")
+    engine.committed()
+    assert engine.states[states:] == ["mirrored", "protected"]
+    assert not secondary.replica(guest).difference
+
+
+def test_guest_that_does_not_suspend_is_mirrored(pair: Pair) -> None:
+    guest, secondary = pair.guest(disk=DISK), pair.secondary()
+    engine = pair.engine(guest, secondary, tap=lambda table: table.replace("suspend", lambda *_: -errno.ECANCELED))
+    engine.wait("mirrored")
+    until(lambda: engine.machine.suspend_problem, "a refused suspension")
+    save_keys(guest, "one")
+    assert_boots_with("one", guest, secondary)
+
+
+def test_standby_without_memory_mirrors_until_it_has_some(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_):
+        raise NoSpaceError("The host has too little free memory.")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(EmbeddedRestorer, "open_memory", refuse)
+        guest, secondary, engine = mirrored(pair)
+        until(lambda: "too little free memory" in str(engine.settle().reason), "the cause in the status")
+        save_keys(guest, "one")
+    engine.wait("protected")
+    engine.committed()
+    assert engine.states.count("syncing") == 1
+    assert not secondary.replica(guest).difference
+
+
+@pytest.mark.representative
+def test_switchover_of_a_mirrored_guest_keeps_its_memory(pair: Pair) -> None:
+    guest, secondary, engine = mirrored(pair, mode="disks")
+    client = guest.client("user")
+    client.set("unsaved", "value")
+    engine.service.switchover()
+    secondary.wait(guest, "active")
+    assert client.get("unsaved").value == "value"
+
+
+def test_new_engine_continues_with_the_mirrored_disks(pair: Pair) -> None:
+    guest, secondary, engine = mirrored(pair, mode="disks")
+    save_keys(guest, "one")
+    engine.stop()
+    pair.engine(guest, secondary, mode="disks").wait("mirrored")
+    save_keys(guest, "two")
+    assert_boots_with("two", guest, secondary)
