@@ -272,6 +272,7 @@ class EngineReporter:
             reason=machine.shortfall or (state is PrimaryState.MIRRORED and machine.suspend_problem) or machine.reason,
             mode=options.mode or "remus",
             memory_problem=machine.policy.memory_problem,
+            memory_refusal=machine.memory_refusal,
             last_failure=self._last_failure,
             not_ready=self._readiness(since, colo),
             peer=options.secondary.host,

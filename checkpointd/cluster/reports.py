@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated, Any, Final
 
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import Verdict
@@ -16,7 +17,7 @@ from checkpointd.daemon.states import GuestState
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.term import HostId, TermRecord
-from checkpointd.util.codec import serializable
+from checkpointd.util.codec import EncodedAs, decode, encode, serializable
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.domain_info import DomainState as DomainState
 from checkpointd.util.fitness import NO_EVIDENCE, Fitness
@@ -28,9 +29,14 @@ class EngineState(StrEnum):
 
     UNRESPONSIVE = "unresponsive"  # the process exists, and is starting, exiting or hung
     SYNCING = "syncing"  # also while it connects for the first time
+    MIRRORED = "mirrored"
     PROTECTED = "protected"
     PEER_LOST = "peer-lost"  # the standby has timed out, or does not accept the session
     HANDED_OVER = "handed-over"  # the guest is stopped at its last epoch, and HANDOVER may have been sent
+
+
+UP_TO_DATE: Final = (EngineState.MIRRORED, EngineState.PROTECTED)  # the standby has every confirmed write
+REPLICATING: Final = (EngineState.SYNCING, *UP_TO_DATE)
 
 
 class ReplicaState(StrEnum):
@@ -75,6 +81,14 @@ class EngineReport(RoleReport):
     device_model_needs_renewal: bool = False  # likewise
     remaining_bytes: int = 0  # as in SyncStatus; 0 also before the sync has begun
     sync_rate: int | None = None  # its --sync-rate, in bytes/s
+    mode: str = "remus"  # as in PrimaryStatus
+    memory_problem: Problem | None = None  # likewise
+    memory_refusal: Problem | None = None  # likewise
+
+    @property
+    def is_at_level(self) -> bool:
+        """Whether the engine has reached the level of protection that its mode asks for."""
+        return self.state is EngineState.PROTECTED or (self.state is EngineState.MIRRORED and self.mode == "disks")
 
 
 @serializable
@@ -84,6 +98,23 @@ class ReplicaReport(RoleReport):
     term: int = 0  # of the session that has written the replica; 0: not known
     handover: bool = False  # HANDOVER has arrived in that term
     not_ready: Problem | None = None  # as in ReplicaStatus
+
+
+def _pack_role(report: RoleReport) -> dict[str, Any]:
+    """Encode a role's report with `syncing` in place of `mirrored`, and list the affected fields under `mirrored`.
+    An agent that does not know that state would reject the entire report, and take this host for unreachable.
+    """
+    data = encode(report)
+    names = [name for name in ("state", "guest_state") if data[name] == "mirrored"]
+    return {**data, **dict.fromkeys(names, "syncing"), "mirrored": names} if names else data
+
+
+def _role_encoding(cls: type[RoleReport]) -> EncodedAs:
+    def unpack(data: dict[str, Any]) -> RoleReport:
+        names = decode(tuple[str, ...], data.get("mirrored", []))
+        return decode(cls, data | dict.fromkeys(names, "mirrored"), lenient=True)
+
+    return EncodedAs(dict[str, Any], _pack_role, unpack)
 
 
 class LearnerState(StrEnum):
@@ -188,10 +219,10 @@ class GuestReport:
     output_blocked: bool = False  # the domain's output may be buffered
     storage_suspect: bool = False  # the agent has tested the volumes, for want of a responsive engine, without success
     volumes_work: bool | None = None  # by that test, apart from an earlier I/O error of the guest; None: not tested
-    engine: EngineReport | None = None
+    engine: Annotated[EngineReport, _role_encoding(EngineReport)] | None = None
     engine_exit: Failure | None = None  # the last error with which a primary has exited here, however old
     last_failure: Failure | None = None  # on the owner: see Attempts
-    replica: ReplicaReport | None = None
+    replica: Annotated[ReplicaReport, _role_encoding(ReplicaReport)] | None = None
     learner: LearnerReport | None = None
     copy: CopyReport | None = None  # if `stored` is the record of a stopped guest; None also until it is verified
     problem: Problem | None = None  # why the agent cannot run or protect it, for `status`
@@ -244,11 +275,13 @@ class GuestReport:
 
     @property
     def is_protecting(self) -> bool:
-        """Whether this host's primary or replica reports the guest as protected, and nothing here blocks a failover."""
+        """Whether this host's primary or replica reports the guest as mirrored or protected, and nothing here blocks a
+        failover.
+        """
         role = self.engine if self.domain is DomainState.RUNNING else self.replica
-        if role is None or role.state not in (EngineState.PROTECTED, ReplicaState.STANDBY):
+        if role is None or role.state not in (*UP_TO_DATE, ReplicaState.STANDBY):
             return False
-        return role.guest_state is GuestState.PROTECTED and not self.obstacle
+        return role.guest_state in (GuestState.MIRRORED, GuestState.PROTECTED) and not self.obstacle
 
     @property
     def awaits_unblocking(self) -> bool:
@@ -287,10 +320,11 @@ class HostReport:
 
     version: str = ""  # of checkpointd
     secondary_ready: bool = False  # its secondary accepts sessions
+    mirrors: bool = False  # its release has --mode disks
     poweroff_announced: bool = False  # see daemon/poweroff.py
     powering_off: bool = False  # likewise
     failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach an agent that replies at another one
-    free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
+    free_memory: int = 0  # bytes that a further guest can use as its standby, rounded down to 64 MiB
     cpu: str = ""  # the CpuPolicy that it offers
     certificates: Mapping[str, int] = field(default_factory=dict)  # the Unix time of each one's expiry, by description
     guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID

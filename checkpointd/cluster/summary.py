@@ -14,6 +14,7 @@ from typing import Final
 from checkpointd.cluster.liveness import evidence_of_life
 from checkpointd.cluster.quorum import NO_SPARE_QUORUM, HostMembers, spare_quorum_problem
 from checkpointd.cluster.reports import (
+    UP_TO_DATE,
     DomainState,
     EngineReport,
     EngineState,
@@ -40,6 +41,7 @@ from checkpointd.util.problem import Problem, ProblemCode
 _TAKING_OVER: Final = (ReplicaState.PEER_LOST, ReplicaState.CLAIMING, ReplicaState.CLAIMED, ReplicaState.PROMOTING)
 _BEFORE_PROTECTION: Final = (PrimaryState.CONNECTING, PrimaryState.SYNCING)
 _IN_PROGRESS: Final = (GuestState.SYNCING, GuestState.SWITCHING)
+_LEVELS: Final = (GuestState.MIRRORED, GuestState.PROTECTED)
 _WITHOUT_ATTEMPTS: Final = (GuestState.PROTECTED, GuestState.SWITCHING, GuestState.STOPPED)
 _UNRESPONSIVE: Final = GuestState.UNKNOWN, Problem("daemon-unresponsive", "Its primary or secondary does not respond.")
 
@@ -106,7 +108,8 @@ class GuestSummary:
     uuid: str  # stable across reboots and failovers
     domid: int | None = None  # its domain ID on its owner
     arbiter: ArbiterKind = ArbiterKind.CLUSTER  # what decides its failover: `pair` or `cluster`
-    state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked`, `stopped` or `unknown`
+    state: GuestState  # `protected`, `mirrored`, `syncing`, `unprotected`, `switching`, `blocked`, `stopped`, `unknown`
+    level: GuestState = GuestState.PROTECTED  # the state that its `--mode` asks for: `protected` or `mirrored`
     detail: Problem | None = None  # why it is in that state, and what to do; usually null if it is protected
     last_failure: Failure | None = None  # in a cluster: the last failed attempt to protect it, until one succeeds
     split_brain: Problem | None = None  # how a host's copy has diverged; the guest may be protected elsewhere
@@ -131,14 +134,24 @@ class GuestSummary:
         return [role for role in (self.primary, self.replica) if role]
 
     @property
+    def is_at_level(self) -> bool:
+        """Whether the guest has at least the level of protection that its mode asks for."""
+        return self.state in (self.level, GuestState.PROTECTED)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the guest is at its chosen level or stopped, so that a command has no protection to wait for."""
+        return self.is_at_level or self.state is GuestState.STOPPED
+
+    @property
     def is_safe(self) -> bool:
-        """Whether the guest needs no attention: it is protected or stopped, without a split brain or a failed start. A
-        stopped guest of a cluster also needs two copies of its disks.
+        """Whether the guest needs no attention: it is at its chosen level or stopped, without a split brain or a failed
+        start. A stopped guest of a cluster also needs two copies of its disks.
         """
         if self.state is GuestState.STOPPED and self.arbiter is ArbiterKind.CLUSTER and len(self.copies) < 2:
             return False
         start_failed = self.detail is not None and self.detail.code == "start-failed"
-        return self.state in (GuestState.PROTECTED, GuestState.STOPPED) and not (self.split_brain or start_failed)
+        return self.is_settled and not (self.split_brain or start_failed)
 
     @property
     def is_progressing(self) -> bool:
@@ -147,6 +160,8 @@ class GuestSummary:
         resyncing = primary and primary.state in _BEFORE_PROTECTION and not primary.peer_lost
         if self.state is GuestState.BLOCKED:
             return bool(resyncing)
+        if self.state is GuestState.MIRRORED and self.detail and self.detail.code in ("memory-sync", "sync-queued"):
+            return True
         return self.state in _IN_PROGRESS or (self.learner is not None and self.learner.state is LearnerState.SYNCING)
 
     @property
@@ -175,12 +190,12 @@ class GuestSummary:
 
     @property
     def can_move(self) -> bool:
-        """Whether a switchover may begin: the guest is protected, or lacks only a spare quorum, or has a fault on its
-        owner that the move would resolve, such as a changed volume path.
+        """Whether a switchover may begin: the guest is mirrored or protected, or lacks only a spare quorum, or has a
+        fault on its owner that the move would resolve, such as a changed volume path.
         """
-        if (primary := self.primary) and primary.state is PrimaryState.PROTECTED and not primary.fitness.ok:
+        if (primary := self.primary) and primary.state in UP_TO_DATE and not primary.fitness.ok:
             return not primary.peer_fitness.failure  # the secondary checks the rest
-        if self.state is GuestState.PROTECTED or self.needs_only_spare_quorum:  # a switchover stops no etcd member
+        if self.state in _LEVELS or self.needs_only_spare_quorum:  # a switchover stops no etcd member
             return True
         return bool(self.detail and self.detail.code == "volume-path-changed")
 
@@ -392,7 +407,7 @@ class _GuestView:
         overdue = next((each for each in self._guest_obstacles() if each.code == "action-overdue"), None)
         if detail and overdue and detail != overdue:  # a boot that hangs is still a boot
             detail = replace(detail, message=f"{detail.message} {overdue.message}", hint=detail.hint or overdue.hint)
-        failure = None if state in _WITHOUT_ATTEMPTS else self._failure
+        failure = None if state in (*_WITHOUT_ATTEMPTS, self._level) else self._failure
         if detail and failure and failure.problem.message not in detail.message:
             detail = Problem(detail.code, f"{detail.message} {failure.note}", detail.hint or failure.problem.hint)
         learner, target = self._learner(), self._spec.move_to
@@ -403,6 +418,7 @@ class _GuestView:
             uuid=self._uuid,
             domid=self._primary.domid if self._primary else None,
             state=state,
+            level=self._level,
             detail=detail,
             last_failure=failure,
             split_brain=next(self._split_brains(), None),
@@ -421,6 +437,13 @@ class _GuestView:
             primary=self._primary,
             replica=self._secondary,
         )
+
+    @property
+    def _level(self) -> GuestState:
+        """The guest's chosen level. The mode in its spec comes first, because a switchover changes the primary's."""
+        primary = self._roles[0]
+        mode = self._spec.options.get("mode") or (primary.mode if primary else None)
+        return GuestState.MIRRORED if mode == "disks" else GuestState.PROTECTED
 
     def _zone_problem(self) -> Problem | None:
         owner, standby = (self._state.hosts.get(host or "") for host in (self.record.owner, self.record.standby))
@@ -593,9 +616,9 @@ class _GuestView:
     def _running(self, owner: GuestReport) -> Verdict:
         engine, replica, standby = owner.engine, self._replica, self._standby_name
         current = engine.state if engine and engine.term == self.record.term else None
-        if current is EngineState.PROTECTED and replica and replica.state is ReplicaState.STANDBY:
+        if current in UP_TO_DATE and replica and replica.state is ReplicaState.STANDBY:
             return self._replicating(owner)
-        if current is EngineState.PROTECTED and self.record.standby and self._standby is None:
+        if current in UP_TO_DATE and self.record.standby and self._standby is None:
             return GuestState.UNPROTECTED, _agent_down(
                 self._state, self.record.standby, "The guest would not fail over."
             )
@@ -616,7 +639,7 @@ class _GuestView:
             return _UNRESPONSIVE
         if (secondary := self._roles[1]) and secondary.fitness.failure:
             return GuestState.UNPROTECTED, on_host(standby, secondary.fitness.failure)
-        if current and (self._primary.state if self._primary else current) == EngineState.PROTECTED:
+        if (self._primary.state if current and self._primary else current) in UP_TO_DATE:
             message = f"The copy to {standby} is complete. Waiting for both hosts to confirm the protection."
             return GuestState.SYNCING, Problem("full-sync", message)
         if self._primary and (reason := self._primary.reason) and reason.code == "replication-too-slow":
@@ -642,18 +665,29 @@ class _GuestView:
             *self._guest_obstacles(),
         )
         roles = combined_verdict(primary.verdict, replica.verdict)
+        if owner.engine and owner.engine.state is EngineState.MIRRORED:
+            roles = worst([roles, (GuestState.MIRRORED, None)])
         verdict = worst([*((GuestState.UNPROTECTED, each) for each in obstacles if each), roles])
-        if verdict[0] is not GuestState.PROTECTED:
+        if (level := verdict[0]) not in _LEVELS:
             return verdict
-        if self._spec.move_to == self.record.standby:
+        if level is GuestState.PROTECTED and self._spec.move_to == self.record.standby:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
         assert self.record.standby is not None
         if problem := spare_quorum_of(self.record.owner, self.record.standby, self._state, self._reports):
             message = f"{problem.message} Replication continues. {owner.problem or ''}"
             return GuestState.UNPROTECTED, replace(problem, message=message.rstrip())
         if self._spec.shutdown:
-            return GuestState.PROTECTED, Problem("guest-stopping", f"Shutting down on {self._owner_name}.")
-        return GuestState.PROTECTED, owner.problem  # such as a failed switchover
+            return level, Problem("guest-stopping", f"Shutting down on {self._owner_name}.")
+        if level is GuestState.PROTECTED:
+            return level, owner.problem  # such as a failed switchover
+        return level, owner.problem or self._memory_sync(verdict[1])
+
+    def _memory_sync(self, reason: Problem | None) -> Problem | None:
+        """Return why a mirrored guest is not protected: `reason`, with the progress if its memory is being synced."""
+        if not (reason and reason.code == "memory-sync" and self._primary and (sync := self._primary.sync)):
+            return reason
+        message = f"{reason.message} Copied to {self._standby_name}: {sync_progress(self._primary)}. {sync.note}"
+        return Problem("sync-queued" if sync.is_queued else reason.code, message.rstrip())
 
     def _failing_over(self, message: str) -> Verdict:
         """Return the state and problem to show during a failover. The problem is normally `message`. If the standby

@@ -337,6 +337,7 @@ class PrimaryStatus(GuestStatus):
     hypervisor: str = ""  # `xen` or `embedded`
     mode: str = "remus"  # `--mode`; with `disks`, the state `mirrored` is the guest's chosen level
     memory_problem: Problem | None = None  # why this type of guest can only be mirrored, and so cannot move live
+    memory_refusal: Problem | None = None  # why the secondary has failed the last attempt to replicate the memory
     unsafe: tuple[Problem, ...] = ()  # the options and conditions that make this primary unsafe
     epoch: int = 0  # the epoch in progress, which the next checkpoint ends
     interval_ns: int | None = None  # the checkpoint interval; without `--interval`, output ends it early

@@ -145,6 +145,11 @@ class GuestSpec:
         return self.info.name
 
     @property
+    def mirrors_only(self) -> bool:
+        """Whether the guest has --mode disks, so that its memory is replicated only for a switchover."""
+        return self.options.get("mode") == "disks"
+
+    @property
     def is_start_pending(self) -> bool:
         return self.starts_handled < self.starts_requested
 

@@ -463,7 +463,8 @@ class Operations(Procedure):
         before, spec, record = survey.guest(uuid), survey.state.guests[uuid].spec, survey.state.guests[uuid].record
         if not before.can_move or record.standby is None:
             raise ProtectionLostError(
-                f"{spec.name} is {before.state}, and only a protected guest can move. {UNCHANGED} {before.detail}"
+                f"{spec.name} is {before.state}, and only a mirrored or protected guest can move. {UNCHANGED} "
+                f"{before.detail}"
             )
         if spec.shutdown:
             raise ClusterError(f"{spec.name} is shutting down. {UNCHANGED} Retry when it runs again.")

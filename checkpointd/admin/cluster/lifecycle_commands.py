@@ -154,7 +154,7 @@ class Lifecycle(Procedure):
             self._output.changed = True
         self._await_running(survey, ready, _withdraw_start, failures)
         for each in survey.summary.guests:
-            if each.uuid not in ready and each.state not in (GuestState.PROTECTED, GuestState.STOPPED):
+            if each.uuid not in ready and not each.is_settled:
                 self.report_protection(each.uuid)  # an earlier command was interrupted
 
     def _await_running(

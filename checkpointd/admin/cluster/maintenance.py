@@ -205,12 +205,10 @@ class Maintenance(Operations):
         return list(away)
 
     def await_all_protected(self) -> None:
-        """Wait until every guest that should run is protected."""
+        """Wait until every guest that should run is at its chosen level."""
         for survey in self._surveys("Not all guests are protected yet"):
             self._specs = {uuid: guest.spec for uuid, guest in survey.state.guests.items()}
-            pending = [
-                each for each in survey.summary.guests if each.state not in (GuestState.PROTECTED, GuestState.STOPPED)
-            ]
+            pending = [each for each in survey.summary.guests if not each.is_settled]
             if not pending:
                 break
             stuck = [each for each in pending if self._stays_unprotected(survey, each.uuid)]
@@ -336,8 +334,8 @@ def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool
             return f"{guest.name} is stopped. Its disks are on {' and '.join(guest.copies)}."
         can_start = guest.host != host.name and guest.host in guest.copies
         return f"{guest.name} is stopped, and can start on {guest.host}." if can_start and not protected else None
-    if has_left and guest.state is GuestState.PROTECTED:
-        return f"{guest.name} is protected by {guest.standby}."
+    if has_left and guest.is_at_level:
+        return f"{guest.name} is {guest.state} by {guest.standby}."
     if has_left and not protected and survey.is_running(guest.uuid):
         return f"{guest.name} runs on {guest.host}, unprotected."
     return None

@@ -143,14 +143,15 @@ class Procedure:
         raise RefusedError("\n  ".join([f"{who} be the standby of {spec.name}. {UNCHANGED}", *refusals]))
 
     def _await_protection(self, uuid: str) -> str | None:
-        """Wait until the guest is protected. Return the reason if the agents cannot protect it."""
+        """Wait until the guest is at its chosen level. Return the reason if the agents cannot protect it."""
         for survey in self._surveys("The guest is not protected yet"):
             guest = survey.guest(uuid)
-            if guest.state is GuestState.PROTECTED:
-                self._output.line(f"{guest.name} is protected by {guest.standby}.")
+            if guest.is_at_level:
+                self._output.line(f"{guest.name} is {guest.state} by {guest.standby}.")
                 break
             if self._stays_unprotected(survey, uuid) or guest.state is GuestState.STOPPED:
-                if guest.last_failure and guest.state is not GuestState.BLOCKED and survey.is_running(uuid):
+                is_exposed = guest.state not in (GuestState.BLOCKED, GuestState.MIRRORED)
+                if guest.last_failure and is_exposed and survey.is_running(uuid):
                     return f"{guest.name} is unprotected, and keeps running on {guest.host}. {guest.detail}"
                 return f"{guest.name} is {guest.state}. {guest.detail}"
             self._output.progress(f"{guest.name}: {guest.activity}")
@@ -276,7 +277,7 @@ class Procedure:
         PATIENCE seconds, or the agents' attempts to protect it keep failing.
         """
         guest = survey.guest(uuid)
-        if guest.state is GuestState.PROTECTED:
+        if guest.is_at_level:
             self._failures.pop(uuid, None)
         failures = self._failures.setdefault(uuid, RepeatedFailures(RETRY_PATIENCE * self._client.factor))
         if failures.observe(guest.last_failure, time.monotonic()):
@@ -339,4 +340,4 @@ def _remaining_task(survey: Survey, spec: GuestSpec) -> str | None:
         return f"start {name}" if spec.is_start_pending else f"run {name} as soon as they can"
     if guest and guest.primary and guest.primary.options.overrides != spec.options:
         return f"apply the options of {name}"
-    return None if guest and guest.state is GuestState.PROTECTED else f"set up the protection of {name}"
+    return None if guest and guest.is_at_level else f"set up the protection of {name}"

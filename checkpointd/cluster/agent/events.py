@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, assert_never
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.reports import EngineReport, EngineState, LearnerReport, LearnerState
+from checkpointd.cluster.reports import UP_TO_DATE, EngineReport, LearnerReport, LearnerState
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.states import GuestState
@@ -200,17 +200,18 @@ class EventLog:
 
     def protection(self, state: ClusterState, uuid: str, engine: EngineReport | None, now_ns: int) -> None:
         """Add a history event when a guest that still replicates has been unprotected for UNPROTECTED_MIN ns, and
-        another when it is protected again.
+        another when it is mirrored or protected again.
         """
-        if engine is None or engine.state is not EngineState.PROTECTED:
+        if engine is None or engine.state not in UP_TO_DATE:
             self._unprotected.pop(uuid, None)
-        elif engine.guest_state is GuestState.PROTECTED:
+        elif (level := engine.guest_state) in (GuestState.MIRRORED, GuestState.PROTECTED):
             if self._unprotected.pop(uuid, now_ns) is None:
-                self._guest_event(state, uuid, "unprotected", "protected", "Protected.")
+                self._guest_event(state, uuid, "unprotected", level.value, f"{level.capitalize()}.")
         elif (since := self._unprotected.setdefault(uuid, now_ns)) is not None and now_ns - since >= UNPROTECTED_MIN:
             self._unprotected[uuid] = None
             message, code = (engine.problem.message, engine.problem.code) if engine.problem else ("", None)
-            self._guest_event(state, uuid, "protected", "unprotected", f"No longer protected. {message}".strip(), code)
+            was = engine.state.value
+            self._guest_event(state, uuid, was, "unprotected", f"No longer {was}. {message}".strip(), code)
 
     def _guest_event(
         self, state: ClusterState, uuid: str, before: str, after: str, reason: str, code: str | None = None

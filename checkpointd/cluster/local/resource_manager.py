@@ -102,6 +102,7 @@ CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirem
 BOOT_MEMORY: Final = 1.1  # times a guest's memory; includes Xen's overhead, and the video memory of a small guest
 MEMORY_STEP: Final = 64 << 20  # bytes; see HostReport.free_memory
 
+_LEVELS: Final = {PrimaryState.MIRRORED: EngineState.MIRRORED, PrimaryState.PROTECTED: EngineState.PROTECTED}
 _REPLICA_STATES: Final = {
     SecondaryState.SYNCING: ReplicaState.SYNCING,
     SecondaryState.STANDBY: ReplicaState.STANDBY,
@@ -138,7 +139,7 @@ class _Daemons:
         elif status.peer_lost:
             state = EngineState.PEER_LOST
         else:
-            state = EngineState.PROTECTED if status.state is PrimaryState.PROTECTED else EngineState.SYNCING
+            state = _LEVELS.get(status.state, EngineState.SYNCING)
         report = EngineReport(
             state=state,
             unfit=bool(status.fitness.fault) or status.awaits_yield,
@@ -150,6 +151,9 @@ class _Daemons:
             sync_rate=parse_size(rate) if (rate := status.options.in_effect.get("sync-rate")) else None,
             options=status.options.overrides,
             term=status.term,
+            mode=status.mode,
+            memory_problem=status.memory_problem,
+            memory_refusal=status.memory_refusal,
         )
         return _with_evidence(report, status)
 
@@ -306,6 +310,7 @@ class LocalHost:
         return HostReport(
             version=checkpointd.__version__,
             secondary_ready=daemons.secondary_ready,
+            mirrors=True,
             poweroff_announced=poweroff.is_announced(self._run_dir),
             powering_off=poweroff.has_begun(self._run_dir),
             free_memory=(free_memory + sum(daemons.retained.values())) // MEMORY_STEP * MEMORY_STEP,

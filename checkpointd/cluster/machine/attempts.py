@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport
+from checkpointd.cluster.reports import DomainState, GuestReport
 from checkpointd.daemon.failure import Failure
 from checkpointd.util.problem import Problem
 
@@ -32,7 +32,7 @@ class Attempts:
             self.failed(self._exit.problem, now)  # before `_term` is set, so that an old exit is ignored
         stored = local.stored
         self._term = stored.record.term if stored and stored.is_owner and local.domain is not DomainState.ABSENT else 0
-        if local.engine and local.engine.state is EngineState.PROTECTED:
+        if local.engine and local.engine.is_at_level:
             self._protected_term = local.engine.term
         if not self._is_attempting:
             self.last_failure = None

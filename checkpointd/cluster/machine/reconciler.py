@@ -27,8 +27,11 @@ from checkpointd.cluster.machine.standby_choice import MOVE_HOLD_DOWN, ChoiceMem
 from checkpointd.cluster.machine.stopped import StoppedGuest
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, HoldDown, OutageGrace
 from checkpointd.cluster.reports import (
+    REPLICATING,
+    UP_TO_DATE,
     CopyState,
     DomainState,
+    EngineReport,
     EngineState,
     GuestReport,
     LearnerState,
@@ -573,8 +576,8 @@ class _GuestStep:
         if record.standby and self._has_lost_device_model() and not self.obstacle:
             # The volumes here are intact, so a boot is better than a long wait for the guest's memory.
             is_late = self._has_lasted("device model lost", YIELD_LIMIT)
-            is_protected = local.engine is not None and local.engine.state is EngineState.PROTECTED
-            may_yield = is_protected and not self._has_lasted("old report of the standby", PEER_GRACE)
+            is_up_to_date = local.engine is not None and local.engine.state in UP_TO_DATE
+            may_yield = is_up_to_date and not self._has_lasted("old report of the standby", PEER_GRACE)
             return None if (self._may_fail_over() or may_yield) and not is_late else self._remove_standby()
         if action := self._record_crash():
             return action
@@ -973,24 +976,36 @@ class _GuestStep:
                 report = self._report_of(standby)
                 if report and report.replica is None and self._has_lasted("no session", PROCESS_LIMIT):
                     return self._standby_failed(standby, problems.standby_lost(name))
-            case EngineState.PROTECTED:
+            case _ if engine.is_at_level:
                 in_term.engine_starts = 0
-        if engine.outdated and engine.state in (EngineState.SYNCING, EngineState.PROTECTED) and not self.obstacle:
+        if engine.outdated and engine.state in REPLICATING and not self.obstacle:
             return self._remove_standby()  # one engine serves one term
         in_term.standby_failed = False
         return None
 
     def _reload_engine(self) -> a.Action | None:
-        """Return a ReloadEngine if the guest's engine is replicating with other options than those in its spec."""
+        """Return a ReloadEngine if the guest's engine is replicating with other options than it should have."""
         engine = self.local.engine
-        if engine is None or engine.state not in (EngineState.SYNCING, EngineState.PROTECTED) or not self.view.quorum:
+        if engine is None or engine.state not in REPLICATING or not self.view.quorum:
             return None
-        is_due = engine.term == self.record.term and engine.options != self.spec.options
-        return a.ReloadEngine(self.uuid, self.spec.options) if is_due else None
+        options = {**self.spec.options, "mode": "remus"} if self._needs_memory_to_move(engine) else self.spec.options
+        is_due = engine.term == self.record.term and engine.options != options
+        return a.ReloadEngine(self.uuid, options) if is_due else None
+
+    def _needs_memory_to_move(self, engine: EngineReport) -> bool:
+        """Return whether to replicate the memory of a guest in --mode disks, because its switchover is next. The engine
+        could do that within StartSwitchover, but the agent could then neither cancel it nor shut the guest down.
+        """
+        standby = self.view.cluster.hosts.get(self.record.standby or "")
+        is_raised = engine.options.get("mode") != self.spec.options.get("mode")
+        if standby is None or not (engine.mode == "disks" or is_raised):
+            return False
+        is_next = self.spec.move_to == standby.id or self.spec.move_term == self.record.term or self.is_shutting_down
+        return is_next and self._is_move_due(standby) and not (engine.memory_problem or self.powering_off)
 
     def _is_reboot_blocked(self, standby: HostId) -> bool:
         """Return whether a reboot seems to wait at the start gate, which needs a reply from the standby."""
-        if self.local.engine and self.local.engine.state in (EngineState.PROTECTED, EngineState.HANDED_OVER):
+        if self.local.engine and self.local.engine.state in (*UP_TO_DATE, EngineState.HANDED_OVER):
             return False  # the domain exists, and the hypervisor does not respond
         peer = self.view.peers.get(standby)
         limit = PROCESS_LIMIT if peer and peer.secondary_ready else PEER_GRACE
@@ -1117,31 +1132,37 @@ class _GuestStep:
     def _switch_over(self, standby: Host) -> a.Action | None:
         """Hand a protected guest over to its standby, on request, for a drain, or to renew its device model."""
         engine, target = self.local.engine, self.spec.move_to
-        if self.is_shutting_down:  # any host that stays up is better than this one
-            is_due = not standby.is_shutting_down
-        else:
-            is_due = not standby.drain and (target == standby.id or (target is None and self.drain is not None))
+        is_due = self._is_move_due(standby)
         renews = not (is_due or target or standby.drain) and self._may_renew_device_model(standby.id)
-        if not (is_due or renews) or engine is None or engine.state is not EngineState.PROTECTED:
+        if not (is_due or renews) or engine is None or engine.state not in UP_TO_DATE:
             return None
         report = self._report_of(standby.id)  # only its agent can claim, and it commits the first epoch after the ack
         if report is None:
             return self._blocked(None if target else problems.drain_blocked(None))
         if report.replica is None or report.replica.state is not ReplicaState.STANDBY:
             return None
-        if target != standby.id:
+        if target != standby.id and engine.is_at_level:
             if self._is_before(self.memory.switchover.until):
                 return None
             if (action := self.choice.request_turn()) or not self.choice.has_turn:
                 return action
+        if engine.state is EngineState.MIRRORED:  # its memory is synced first
+            return None
         return a.StartSwitchover(self.uuid, renews_device_model=renews, urgent=self.is_shutting_down)
+
+    def _is_move_due(self, standby: Host) -> bool:
+        """Return whether a request or a drain asks for the guest to move to its present standby."""
+        if self.is_shutting_down:  # any host that stays up is better than this one
+            return not standby.is_shutting_down
+        target = self.spec.move_to
+        return not standby.drain and (target == standby.id or (target is None and self.drain is not None))
 
     def _may_renew_device_model(self, standby: HostId) -> bool:
         """Return whether to switch over in order to replace a device model whose memory has grown. That is not urgent,
         so it is done only while both hosts report the guest as protected.
         """
         engine = self.local.engine
-        if engine is None or not engine.device_model_needs_renewal:
+        if engine is None or not engine.device_model_needs_renewal or engine.state is not EngineState.PROTECTED:
             return False
         return self.local.is_protecting and (self._report_of(standby) or NO_REPORT).is_protecting
 

@@ -1,7 +1,7 @@
 """Decides when an owner replaces a slow or unfit standby that still acknowledges. Pure; times are nanoseconds.
 
-A replacement costs a sync of memory, during which the guest is unprotected. So the fault must last, and replacements
-that do not help become rare.
+A replacement costs a short resync of the disks without any standby, and a sync of memory. So the fault must last, and
+replacements that do not help become rare.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT
 from checkpointd.cluster.machine.timers import HoldDown
-from checkpointd.cluster.reports import EngineReport, EngineState, HostReport, ReplicaState
+from checkpointd.cluster.reports import UP_TO_DATE, EngineReport, EngineState, HostReport, ReplicaState
 from checkpointd.daemon.protection import STANDBY_SLOW, fitness_verdicts
 from checkpointd.daemon.units import MINUTE
 from checkpointd.ha.term import HostId, TermRecord
@@ -29,9 +29,12 @@ UNFIT_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
 SLOW_HOLD_DOWN: Final = 60 * MINUTE, 24 * 60 * MINUTE
 
 
-def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | None) -> Problem | None:
-    """Return a reason to replace a guest's standby: a fault that keeps the guest from being `protected`, or else
-    STANDBY_SLOW. `engine` is the owner's report, and `standby` is None if that host does not reply.
+def standby_fault(
+    uuid: str, engine: EngineReport | None, standby: HostReport | None, *, wants_memory: bool = True
+) -> Problem | None:
+    """Return a reason to replace a guest's standby: a fault that keeps the guest below its chosen level, or else
+    STANDBY_SLOW. `engine` is the owner's report, and `standby` is None if that host does not reply. `wants_memory`:
+    the guest's chosen level is `protected`.
 
     Return None if there is no reason, and also while the owner's storage is not known to work, because the replica may
     be the better copy, or while the owner takes no checkpoints, because a new standby's full sync could not end.
@@ -51,15 +54,19 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
         return problem
     if replica and replica.state is ReplicaState.UNRESPONSIVE:
         return problems.STANDBY_UNRESPONSIVE
-    if replica and replica.state is ReplicaState.STANDBY and engine.state is EngineState.PROTECTED:
+    if replica and replica.state is ReplicaState.STANDBY and engine.state in UP_TO_DATE:
         unknown = (problem for _, problem in fitness_verdicts("standby", replica.fitness))
         if problem := replica.not_ready or next(unknown, None):
             return problem
-    return STANDBY_SLOW if engine.standby_slow else None
+    if wants_memory and engine.memory_refusal:
+        return engine.memory_refusal
+    # The guest's own load may be the cause, so a working mirror is given up for this as rarely as for late acks.
+    cannot_keep_up = wants_memory and engine.backs_off and engine.state is EngineState.MIRRORED
+    return STANDBY_SLOW if engine.standby_slow or cannot_keep_up else None
 
 
 def is_unfit(fault: Problem | None) -> bool:
-    """Return whether the guest would not fail over to a standby with this fault."""
+    """Return whether the guest would not fail over to a standby with this fault, or only by a reboot."""
     return fault not in (None, STANDBY_SLOW)
 
 

@@ -2,7 +2,7 @@
 
     no standby       take the host with the shortest sync, or wait for one that is about to return
     standby syncing  abandon the sync for a host that would finish much sooner
-    protected        if the standby has to go, or shares the owner's zone: copy the disks to a learner, wait for the
+    up to date       if the standby has to go, or shares the owner's zone: copy the disks to a learner, wait for the
                      guest's turn, and replace it
 
 Safety depends on none of this. Times are nanoseconds.
@@ -26,7 +26,7 @@ from checkpointd.cluster.machine.placement import (
 )
 from checkpointd.cluster.machine.replacement import Replacement, is_unfit, standby_fault
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, HoldDown
-from checkpointd.cluster.reports import EngineState, LearnerState, VolumeReport
+from checkpointd.cluster.reports import UP_TO_DATE, EngineState, LearnerState, VolumeReport
 from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import MINUTE, SECOND
@@ -82,7 +82,7 @@ class ChoiceMemory:
     cpu: object = None  # of the guest's domain, to which the `failures` refer
     wasted: int = 0  # the time of the abandoned syncs, less the protected time since
     abandoned_syncs: int = 0  # since `wasted` was last 0
-    protected_at: int | None = None  # the time of the last step, if the guest was protected then
+    protected_at: int | None = None  # the time of the last step, if the standby was up to date then
     # The rest describes the current term.
     term: int = 0
     term_began: int = 0
@@ -117,9 +117,9 @@ class ChoiceMemory:
         engine = owner.guests.get(uuid, NO_REPORT).engine if owner else None
         if engine and engine.term == record.term:
             self.sync_rate = engine.sync_rate
-            if engine.state is EngineState.PROTECTED:
+            if engine.state in UP_TO_DATE:
                 self.last_peer, self.protected_at, self.requested = record.standby, now, None
-                if record.standby == self.successor:
+                if record.standby == self.successor and engine.is_at_level:
                     self.successor = None
         if record.is_stopped and record.standby:
             self.last_peer = record.standby
@@ -171,7 +171,7 @@ class StandbyChoice:
         self._local = self.view.local.guests.get(self.uuid, NO_REPORT)
         self._hosts = self.view.cluster.hosts
         self._owner = self._hosts[self.view.host]
-        self._is_protected = self._local.engine is not None and self._local.engine.state is EngineState.PROTECTED
+        self._is_up_to_date = self._local.engine is not None and self._local.engine.state in UP_TO_DATE
         self._needs_learner = self._needs_turn = False
 
     def decide(self) -> Decision:
@@ -187,7 +187,7 @@ class StandbyChoice:
             self.memory.zone_changes = HoldDown(*ZONE_HOLD_DOWN)
         if standby.is_shutting_down or (standby.drain and len(self._hosts) == 2 and not self._owner.drain):
             return self._remove(standby)
-        if not self._is_protected:
+        if not self._is_up_to_date:
             engine = self._local.engine
             self._needs_learner = engine is not None  # the engine may only be slow to reply
             # While the owner's storage is not known to work, the standby's volumes may be the better copy.
@@ -212,7 +212,8 @@ class StandbyChoice:
         """Return an UpdateSpec that clears the guest's learner and its turn to move if they are no longer needed, and
         lists the drained hosts that the guest has left; None if the spec is current. Call this last in each step.
         """
-        spec, is_syncing = self.spec, self.record.standby is not None and not self._is_protected
+        spec, engine = self.spec, self._local.engine
+        is_syncing = self.record.standby is not None and not (engine and engine.is_at_level)
         if spec.learner and not self._needs_learner:
             spec = replace(spec, learner=None)
         if spec.move_term and not (self._needs_turn or is_syncing):
@@ -279,7 +280,7 @@ class StandbyChoice:
             return min(end + backoff.delay, backoff.since + long)
         return end
 
-    # ------------------------------------------------------------ a standby that does not protect the guest yet
+    # ------------------------------------------------------------ a standby that is not up to date yet
 
     def _abandon(self, standby: Host, fault: Problem | None) -> Decision:
         """Replace a standby whose first sync is still running, if it is unfit, if another host would finish much
@@ -325,7 +326,7 @@ class StandbyChoice:
         another host is likely to follow, a protected guest first waits for its turn to move.
         """
         syncs = (not self._is_much_sooner(standby, self._cost(host)) for host in self._usable())
-        if self._is_protected and any(syncs) and ((action := self.request_turn()) or not self.has_turn):
+        if self._is_up_to_date and any(syncs) and ((action := self.request_turn()) or not self.has_turn):
             return action
         return SetStandby(None)
 
@@ -340,9 +341,9 @@ class StandbyChoice:
 
     def _replace(self, standby: Host, fault: Problem | None, hosts: list[Host]) -> Decision:
         """Take the next step in replacing a working standby with one of `hosts`: copy the disks to a learner, wait for
-        the guest's turn, and only then remove the standby. So only the memory is synced without protection.
+        the guest's turn, and only then remove the standby. So only the last writes are synced without a mirror.
         """
-        memory, is_urgent = self.memory, is_unfit(fault) or not self._is_protected
+        memory, is_urgent = self.memory, is_unfit(fault) or not self._is_up_to_date
         if not (is_urgent or self.spec.move_to) and self.is_before(memory.failed_moves.until):
             hosts = []
         if fault and hosts:
@@ -364,8 +365,10 @@ class StandbyChoice:
     def _lasting_fault(self) -> Problem | None:
         """Return the standby's fault if it has lasted long enough to replace the standby now; otherwise None."""
         engine = self._local.engine
-        fault = standby_fault(self.uuid, engine, self.view.peers.get(self.record.standby or ""))
-        protected = engine is not None and engine.guest_state is GuestState.PROTECTED
+        standby = self.view.peers.get(self.record.standby or "")
+        fault = standby_fault(self.uuid, engine, standby, wants_memory=not self.spec.mirrors_only)
+        level = GuestState.MIRRORED if self.spec.mirrors_only else GuestState.PROTECTED
+        protected = engine is not None and engine.guest_state is level
         due = self.memory.replacement.observe(self.record, fault, self.now, protected=protected)
         return None if due is None or self.is_before(due) else fault
 
@@ -511,7 +514,7 @@ class StandbyChoice:
             each.stored.record.standby
             for each in self.view.local.guests.values()
             if each.stored and each.engine
-            if each.engine.backs_off or (each.engine.standby_slow and self._is_protected)
+            if each.engine.backs_off or (each.engine.standby_slow and self._is_up_to_date)
         }
         return self._not_too_slow([host for host in self.successors() if host.id not in slow])
 

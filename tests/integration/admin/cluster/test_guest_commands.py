@@ -338,7 +338,9 @@ def test_failures_before_a_guest_was_protected_do_not_end_a_later_wait(monkeypat
     for number in range(procedure.MIN_FAILURES):
         clock.monotonic.return_value = number * procedure.RETRY_PATIENCE
         for state, failure in ((GuestState.SYNCING, Failure(number, NO_SPACE)), (GuestState.PROTECTED, None)):
-            survey.guest.return_value = Mock(state=state, last_failure=failure, is_progressing=True)
+            survey.guest.return_value = Mock(
+                state=state, is_at_level=not failure, last_failure=failure, is_progressing=True
+            )
             assert not command.is_stuck(survey, WEB.uuid)
 
 
@@ -840,7 +842,7 @@ def test_switchover_moves_a_guest_whose_volume_path_has_changed(
     """This is the runbook's remedy."""
     problem = NO_SPACE
     monkeypatch.setattr(summary._GuestView, "_replicating", lambda *_: (GuestState.UNPROTECTED, problem))
-    protected.refuses("switchover web", 14, "only a protected guest can move")
+    protected.refuses("switchover web", 14, "only a mirrored or protected guest can move")
     problem = volume_path_changed({"xvda": "/dev/vg/web"})
     code, output = protected.run("switchover web")
     assert (code, "web now runs on beta" in output) == (0, True), output
@@ -848,7 +850,7 @@ def test_switchover_moves_a_guest_whose_volume_path_has_changed(
 
 def test_switchover_waits_for_a_late_checkpoint_but_not_for_a_long_sync(protected: FakeCluster) -> None:
     protected.late_until = math.inf
-    protected.refuses("switchover web", 14, "only a protected guest can move")
+    protected.refuses("switchover web", 14, "only a mirrored or protected guest can move")
     protected.late_until = protected.monotonic() + 1
     code, output = protected.run("switchover web")
     assert (code, "web now runs on beta" in output) == (0, True), output
