@@ -1127,7 +1127,8 @@ class PrimaryMachine:
             and self._delay_limit.is_exceeded(waiting_ns, limit_ns, interval_ns, self._now)
         ):
             self._emit(e.Alarm(problems.releasing_output(cause)))
-            self._invalidate(PendingInvalidation(e.SendInvalidate(cause), self._delay_limit.exceeded(cause, self._now)))
+            next_reason = self._delay_limit.exceeded(cause, self._now, mirrors=self._memory is not None)
+            self._invalidate(PendingInvalidation(e.SendInvalidate(cause), next_reason))
 
     @property
     def _memory_delays_output(self) -> bool:

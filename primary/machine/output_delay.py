@@ -109,13 +109,13 @@ class OutputDelayLimit:
             self.resync_reason is not None and self._backoff is not None and now < self._backoff.until_ns + BACKOFF_NS
         )
 
-    def exceeded(self, cause: Problem, now: int) -> Problem:
+    def exceeded(self, cause: Problem, now: int, *, mirrors: bool) -> Problem:
         """Record that protection was aborted to release delayed output, because of `cause`.
 
-        Returns the reason to report for the full sync that follows.
+        Returns the reason to report for the full sync that follows. `mirrors`: the session has disk epochs.
         """
         consecutive = last.consecutive + 1 if (last := self.backoff(now)) else 1
         backoff_ns = 0 if consecutive == 1 else min(BACKOFF_NS << (consecutive - 2), MAX_BACKOFF_NS)
-        reason = problems.resync_after(cause, consecutive, backoff_ns)
+        reason = problems.resync_after(cause, consecutive, backoff_ns, mirrors=mirrors)
         self._backoff, self._protected_ns = Backoff(consecutive, now + backoff_ns, reason), None
         return reason

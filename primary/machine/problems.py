@@ -268,14 +268,12 @@ def invalidating(cause: Problem) -> Problem:
     return _extended(cause, "Waiting for the secondary to invalidate its replica.")
 
 
-def resync_after(cause: Problem, consecutive: int, backoff_ns: int) -> Problem:
+def resync_after(cause: Problem, consecutive: int, backoff_ns: int, *, mirrors: bool) -> Problem:
     if not backoff_ns:
         return _extended(cause, FULL_SYNC.message)
-    return _extended(
-        cause,
-        f"This has happened {consecutive} times in a row. The guest stays unprotected for "
-        f"{backoff_ns // 1_000_000_000} s before the next full sync.",
-    )
+    wait = f"for {backoff_ns // 1_000_000_000} s before the next full sync"
+    wait = "until the secondary acknowledges its disk writes in time" if mirrors else wait
+    return _extended(cause, f"This has happened {consecutive} times in a row. The guest stays unprotected {wait}.")
 
 
 # ---------------------------------------------------------------- switchover

@@ -196,3 +196,19 @@ def test_precopy_after_the_first_pass_counts_toward_the_working_set(ram_pages: i
     checkpointer.sync.start(ram_pages, peer_empty=True)
     checkpointer.precopy(e.Precopy(0, 1, 0))
     assert memory.working_set.add.called is counts
+
+
+def test_disk_epoch_has_the_writes_that_precede_its_output(disks: FakeDisks, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The guest runs, so it can confirm a write until the moment at which the output's epoch is closed."""
+
+    def close_output(_table: int) -> int:
+        disks.write(0, 0, b"x" * 4096)
+        return 7
+
+    monkeypatch.setattr("checkpointd.primary.checkpointer.close_epoch", close_output)
+    memory, capture = Mock(key=DigestKey(bytes(32))), DiskCapture(disks, 1, Mock(), Mock())
+    capture.start_resync()
+    checkpointer = Checkpointer(Mock(), memory, capture, Mock(), Mock(), Mock())
+    assert checkpointer.disk_epoch(e.CaptureDiskEpoch(0, 1, 0)).closed == 7
+    frames = checkpointer.part(e.SendPart(0, 1, 0, True, stripped=True))
+    assert records([frame.payload for frame in frames if frame.kind is Kind.WRITES]) == [(0, 0, b"x" * 4096)]

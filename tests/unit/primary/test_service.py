@@ -29,7 +29,7 @@ def handled_by_busy_loop(durations_ns: list[int], source: str) -> list[type]:
     """Run a loop in which each ack takes the next duration, and another ack arrives meanwhile."""
     now, handled = [0], list[type]()
     service = Mock(_clock=Clock(lambda: now[0]), _events=EventQueue(), _ticked_ns=0, _progress=0, _tick_queued_ns=None)
-    service._sender.deadline, service._tick_requeues = NEVER, 0
+    service._sender.deadline, service._digest_fetcher.deadline, service._tick_requeues = NEVER, NEVER, 0
     service._storage, service._has_changed = None, False
     service._options.heartbeat, service._machine.idle_ns = TICK_NS, 0
     service._machine.deadline.return_value = service._colo.deadline = None

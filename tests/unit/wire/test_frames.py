@@ -50,7 +50,7 @@ def test_header_layout_matches_specification() -> None:
         flags=1,
     )
     assert pack(header).hex() == (
-        "43484b311100440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
+        "43484b311200440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
     )
     pages = replace(PAGES, digest=bytes(range(16)))
     assert pack(pages)[40:].hex() == "05000000" + "10000000" + bytes(range(16)).hex()
@@ -70,6 +70,8 @@ def test_kind_values_match_specification() -> None:
         "LEARNER_HELLO": 0x0E,
         "SYNC_POINT": 0x0F,
         "LEARNER_ACK": 0x52,
+        "MEMORY_REQUEST": 0x10,
+        "MEMORY_REPORT": 0x53,
         "SWITCHOVER_REPLY": 0x4C,
         "HANDOVER_REPLY": 0x4D,
         "CONTENT_REPLY": 0x0B,
@@ -253,9 +255,10 @@ def test_seal_empty_payload_has_no_digest() -> None:
     check_digest(header, b"", Blake())
 
 
+@pytest.mark.parametrize("flags", [{}, {"stripped": True}, {"trial": True}])
 @pytest.mark.parametrize("final", [True, False])
-def test_part_end_round_trips(final: bool) -> None:
-    end = PartEnd(frames=5, final=final, nbytes=4096)
+def test_part_end_round_trips(final: bool, flags: dict[str, bool]) -> None:
+    end = PartEnd(frames=5, final=final, nbytes=4096, **flags)
     header = Header(Kind.PART_END, 1, 1, 1, 0, 5, length=16)
     assert PartEnd.unpack(header, end.pack()) == end
 
@@ -265,7 +268,7 @@ def test_part_end_round_trips(final: bool) -> None:
     [
         ("frames", PartEnd(4, True, 0).pack()),
         ("nbytes", PartEnd(5, True, 5 * BULK_PAYLOAD_MAX + 1).pack()),
-        ("flags of PART_END", b"\x05\0\0\0\x02\0\0\0" + bytes(8)),
+        ("flags of PART_END", b"\x05\0\0\0\x08\0\0\0" + bytes(8)),
         ("length", b""),
     ],
 )

@@ -1,0 +1,209 @@
+"""The primary's machine in a session with disk epochs: the levels, the attempts for the memory, and stripped parts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from checkpointd.ha.owner.pair import PairOwnerArbiter
+from checkpointd.primary.machine import PrimaryState
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.memory_attempts import FIRST_RETRY_NS
+from checkpointd.util.problem import Problem
+from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, reason_code
+
+NO_ROOM = Problem("replica-unavailable", "There is no room.")
+LIMIT = BASE.max_output_delay_ns
+
+
+class Session:
+    """A machine whose captures succeed at once, and whose secondary acknowledges each part while `acks` is set."""
+
+    def __init__(self, *, has_replica: bool = False, has_memory: bool = False, mirrors: bool = True, **changes) -> None:
+        policy = replace(BASE, disks=True, **changes)
+        self.machine = MachineWithGuest(policy, PairOwnerArbiter(), 1, 0, buffering=has_replica, replicated=has_replica)
+        self.now, self.acks, self.closed = 0, True, 0
+        self.steps: list[e.Instruction] = []
+        replica = {"has_replica": has_replica, "has_memory": has_memory, "replica_epoch": 1 if has_replica else None}
+        self.feed(e.HelloAcked(same_process=False, has_image=False, mirrors=mirrors, **replica))
+
+    def feed(self, event: e.PrimaryEvent) -> list[e.Instruction]:
+        """Handle `event` and its consequences, and return all instructions."""
+        first, events = len(self.steps), [event]
+        while events:
+            for step in self.machine.handle(events.pop(0), self.now):
+                self.steps.append(step)
+                if isinstance(step, e.SendPart):
+                    events += [e.Sent(step.epoch, step.part), *[e.Acked(step.epoch, step.part)] * self.acks]
+                elif result := self._capture(step):
+                    events.insert(0, result)
+        return self.steps[first:]
+
+    def _capture(self, step: e.Instruction) -> e.PrimaryEvent | None:
+        match step:
+            case e.CaptureDisks() | e.Precopy():
+                return e.Staged(step.arena, 0)
+            case e.CaptureDiskEpoch(trial=True):
+                return e.DiskEpochStaged(step.arena)
+            case e.CaptureDiskEpoch():
+                self.closed += 1
+                return e.DiskEpochStaged(step.arena, 512, self.closed)
+            case e.Checkpoint():
+                self.closed += 1
+                return e.Staged(step.arena, 1, 0, closed=self.closed)
+        return None
+
+    def run(self, duration_ns: int = 300 * MS, *, client_since: int | None = None) -> list[e.Instruction]:
+        """Pass that time with a live secondary. `client_since`: when the oldest buffered output was sent."""
+        first, end = len(self.steps), self.now + duration_ns
+        while self.now < end:
+            self.now += 50 * MS
+            self.feed(e.Tick(self.now, waiting_ns=0 if client_since is None else self.now - client_since))
+        return self.steps[first:]
+
+    @property
+    def attempt(self) -> int:
+        return max(step.attempt for step in self.steps if isinstance(step, e.SendMemoryRequest))
+
+    def protect(self) -> Session:
+        self.run()
+        self.feed(e.MemoryReported(self.attempt))
+        self.run()
+        assert self.machine.state is PrimaryState.PROTECTED
+        return self
+
+
+def of_kind(kind: type, steps: list[e.Instruction]) -> list:
+    return [step for step in steps if isinstance(step, kind)]
+
+
+def test_guest_is_mirrored_after_a_trial_and_before_the_memory_is_ready() -> None:
+    session = Session()
+    session.run()
+    assert [step.trial for step in of_kind(e.CaptureDiskEpoch, session.steps)][:3] == [True, False, False]
+    assert (session.machine.state, reason_code(session.machine)) == (PrimaryState.MIRRORED, "memory-sync")
+    assert not {e.Precopy, e.Checkpoint, e.StartMemorySync} & set(kinds(session.steps))
+
+
+def test_output_of_a_disk_epoch_is_released_only_at_its_ack() -> None:
+    session = Session(replicates_memory=False)
+    session.run()
+    session.acks = False
+    steps = session.run()
+    (sent,) = of_kind(e.SendPart, steps)
+    assert e.ReleaseOutput not in kinds(steps)
+    assert e.ReleaseOutput(session.closed) in session.feed(e.Acked(sent.epoch, sent.part))
+
+
+def test_mode_disks_declines_the_memory() -> None:
+    session = Session(replicates_memory=False)
+    session.run(2000 * MS)
+    assert (session.machine.state, session.machine.reason) == (PrimaryState.MIRRORED, None)
+    assert not any(step.wanted for step in of_kind(e.SendMemoryRequest, session.steps))
+
+
+def test_first_checkpoint_ends_the_disk_epochs() -> None:
+    steps = Session().protect().run()
+    assert e.Checkpoint in kinds(steps)
+    assert e.CaptureDiskEpoch not in kinds(steps)
+
+
+def test_checkpoint_of_an_earlier_session_is_not_replaced_by_a_disk_epoch() -> None:
+    session = Session(has_replica=True, has_memory=True).protect()
+    assert e.CaptureDiskEpoch not in kinds(session.steps)
+
+
+def test_late_checkpoint_is_stripped_and_the_replica_is_kept() -> None:
+    session = Session().protect()
+    session.acks = False
+    steps = session.run(LIMIT * 7 // 10, client_since=session.now)
+    assert e.EndMemorySync(reconnect=True, for_good=False) in steps
+    assert session.machine.state is PrimaryState.MIRRORED
+    assert not {e.SendInvalidate, e.ReleaseOutput, e.UnplugOutput} & set(kinds(steps))
+    first, *_ = stripped = [step for step in of_kind(e.SendPart, steps) if step.stripped]
+    assert all(step.final for step in stripped)
+    assert e.ReleaseOutput in kinds(session.feed(e.Acked(first.epoch, first.part)))
+    assert session.machine.state is PrimaryState.MIRRORED
+
+
+def test_next_attempt_follows_a_disk_epoch_after_the_stripped_parts() -> None:
+    session = Session().protect()
+    session.acks = False
+    steps = session.run(LIMIT * 7 // 10, client_since=session.now)
+    session.acks, before = True, session.attempt
+    for step in of_kind(e.SendPart, steps):
+        steps += session.feed(e.Acked(step.epoch, step.part))
+    steps += session.run()
+    request = next(index for index, step in enumerate(steps) if step == e.SendMemoryRequest(before + 1, True))
+    assert e.CaptureDiskEpoch in kinds(steps[:request])
+    session.protect()
+
+
+def test_replica_is_invalidated_if_disk_epochs_are_late_too() -> None:
+    session = Session(ack_timeout_ns=10 * LIMIT).protect()
+    session.acks = False
+    steps = kinds(session.run(LIMIT, client_since=session.now))
+    assert steps.index(e.EndMemorySync) < steps.index(e.SendInvalidate)
+    assert e.UnplugOutput not in steps
+
+
+def test_refused_memory_is_requested_again_at_growing_intervals() -> None:
+    session, times = Session(), []
+    session.run()
+    while len(times) < 4:
+        times.append(session.now)
+        attempt = session.attempt
+        session.feed(e.MemoryReported(attempt, problem=NO_ROOM))
+        while session.attempt == attempt:
+            session.run(50 * MS)
+        assert session.machine.state is PrimaryState.MIRRORED
+    assert [round((b - a) / FIRST_RETRY_NS) for a, b in pairwise(times)] == [0, 1, 2]
+    assert len(of_kind(e.Alarm, session.steps)) == 1
+    assert session.machine.memory_refusal == NO_ROOM
+    assert session.protect().machine.memory_refusal is None
+
+
+def test_report_on_an_earlier_attempt_is_ignored() -> None:
+    session = Session().protect()
+    session.feed(e.MemoryReported(1, problem=NO_ROOM))
+    session.protect()
+    assert session.feed(e.MemoryReported(1, problem=NO_ROOM)) == []
+    assert session.machine.state is PrimaryState.PROTECTED
+
+
+def test_mode_changes_without_a_new_session() -> None:
+    session = Session().protect()
+    session.feed(e.PolicyChanged(replace(session.machine.policy, replicates_memory=False)))
+    assert e.EndMemorySync(reconnect=False, for_good=True) in session.run()
+    assert (session.machine.state, session.machine.reason) == (PrimaryState.MIRRORED, None)
+    session.feed(e.PolicyChanged(replace(session.machine.policy, replicates_memory=True)))
+    session.protect()
+    assert e.NewSession not in kinds(session.steps)
+
+
+def test_switchover_syncs_the_memory_and_a_refusal_cancels_it() -> None:
+    session = Session(replicates_memory=False)
+    session.run()
+    session.feed(e.SwitchoverRequested())
+    assert e.SendSwitchoverRequest not in kinds(session.run())
+    session.feed(e.MemoryReported(session.attempt, problem=NO_ROOM))
+    assert not session.machine.switching
+    assert NO_ROOM.message in str(session.machine.switchover_problem)
+    session.feed(e.SwitchoverRequested())
+    assert e.SendSwitchoverRequest in kinds(session.protect().steps)
+
+
+@pytest.mark.parametrize("replicates_memory", [False, True])
+def test_earlier_release_gets_checkpoints_in_any_mode(replicates_memory: bool) -> None:
+    session = Session(mirrors=False, replicates_memory=replicates_memory)
+    session.run()
+    assert session.machine.state is PrimaryState.PROTECTED
+    assert not {e.CaptureDiskEpoch, e.SendMemoryRequest} & set(kinds(session.steps))
+
+
+def test_earlier_release_is_refused_if_the_memory_cannot_be_replicated() -> None:
+    session = Session(mirrors=False, replicates_memory=False, memory_problem=NO_ROOM)
+    assert session.machine.state is PrimaryState.STOPPING
+    assert "Upgrade checkpointd" in str(session.machine.reason)
