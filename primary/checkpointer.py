@@ -203,7 +203,7 @@ class Checkpointer:
                 output.unplug()  # no epoch was captured, so no replica can exist
             return writes
         if not step.trial:
-            self._stats.staged(step.epoch)
+            self._stats.disk_epoch_staged(step.epoch)
         if closed is not None:
             self._stats.closed(closed)
         return e.DiskEpochStaged(step.arena, writes, closed)

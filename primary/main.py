@@ -470,7 +470,7 @@ class _Observer:
         self.history.add(change)
         systemd.notify(systemd.status(change.state))
 
-    def on_colo_event(self, change: StateChange) -> None:
+    def on_event(self, change: StateChange) -> None:
         self.history.add(change)
 
     def on_progress(self, copied: int, total: int) -> None:

@@ -748,7 +748,7 @@ class PrimaryService:
         """Publish the status, and add a change of the COLO state to the history."""
         self._reporter.publish(self._exit_status)
         guest = "primary", self._domain.info.name, self._domain.info.uuid
-        self._observer.on_colo_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
+        self._observer.on_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
 
     def _unplug(self, reason: Problem) -> None:
         ended = self._domain.ended() is not None

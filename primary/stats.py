@@ -163,8 +163,7 @@ class PrimaryStats:
         latency_ns, limit = self.latency.read()
         pause_share, cpu_share = self._overhead.read(now)
         suspend_ns = advice = None
-        if suspends_itself and len(pauses) >= MIN_SUSPENDS:
-            suspends = sorted(self._suspends)
+        if suspends_itself and len(pauses) >= MIN_SUSPENDS and (suspends := sorted(self._suspends)):
             suspend_ns = suspends[len(suspends) // 2]
             advice = suspend_advice(suspend_ns, pauses[len(pauses) // 2], is_shown=self._has_suspend_advice)
         self._has_suspend_advice = advice is not None
@@ -205,6 +204,14 @@ class PrimaryStats:
 
     def staged(self, epoch: int) -> None:
         self._staged_at[epoch] = self._clock()
+
+    def disk_epoch_staged(self, epoch: int) -> None:
+        """Record a disk epoch. It has no pause, and the pauses of earlier checkpoints no longer describe the guest."""
+        self.staged(epoch)
+        self._dirty = 0
+        self._pauses.clear()
+        self._suspends.clear()
+        self._overhead.paused(0, self._clock())
 
     def precopied(self, outcome: CaptureResult) -> None:
         self._metrics.precopy_iteration()

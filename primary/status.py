@@ -32,7 +32,7 @@ from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.sync_driver import SyncDriver
 from checkpointd.util.clock import Clock
 from checkpointd.util.fitness import NO_EVIDENCE, Fitness
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.wire.control_client import ControlLink
 
 if TYPE_CHECKING:
@@ -51,8 +51,10 @@ class EngineObserver(Protocol):
     def on_state(self, change: StateChange) -> None:
         """Receive a change of the engine's state."""
 
-    def on_colo_event(self, change: StateChange) -> None:
-        """Receive a change between Remus and COLO, or the loss of the secondary VM or the recovery from it."""
+    def on_event(self, change: StateChange) -> None:
+        """Receive an event within one state: a change between Remus and COLO, the loss of the secondary VM or the
+        recovery from it, or a new reason why the guest is mirrored.
+        """
 
     def on_progress(self, copied: int, total: int) -> None:
         """Receive the progress of a full sync after each pre-copy iteration: `copied` of `total` pages."""
@@ -134,6 +136,7 @@ class EngineReporter:
         self._stall: Stall | None = None  # of a volume on this host, at the last check
         self._capture_problem: Problem | None = None  # of the last checkpoint
         self._last_failure: Failure | None = None
+        self._recorded: set[ProblemCode] = set()  # the reasons in the history since the last change of state or level
         self._late_acks = LateAcks(self._options.peer_timeout, clock())
         self.snapshot = self._next_snapshot(None)  # the last one; any thread may read it
         self._publish_epochs()
@@ -236,16 +239,26 @@ class EngineReporter:
         self._publish_epochs()
         status = self.snapshot.status
         if status.state != before.state:
-            self._report_change(before.state, status, exit_status.pause_ns if exit_status else None)
+            self._recorded.clear()
+            change = self._log_change(before.state, status)
+            self._observer.on_state(replace(change, duration_ns=exit_status.pause_ns if exit_status else None))
+        elif status.state is PrimaryState.MIRRORED and self._is_new(status.reason, before.reason):
+            self._observer.on_event(replace(self._log_change(before.state, status), time=time.time()))
         fault_changed = (status.awaits_yield, status.awaits_storage) != (before.awaits_yield, before.awaits_storage)
         if fault_changed or (status.state, status.peer_lost) != (before.state, before.peer_lost):
             wake_agent(self._options.run_dir)
 
-    def _report_change(self, before: str, status: PrimaryStatus, pause_ns: int | None) -> None:
+    def _is_new(self, reason: Problem | None, previous: Problem | None) -> bool:
+        """Return whether the reason of a guest that stays mirrored belongs in the history. Retries add no events."""
+        return reason.code not in self._recorded if reason else previous is not None
+
+    def _log_change(self, before: str, status: PrimaryStatus) -> StateChange:
+        """Log the change from the state `before` to `status`, and return it as an event for the history."""
         state, reason = status.state, status.reason
+        self._recorded = {*self._recorded, reason.code} if reason else set()
         log.info("%s -> %s%s%s", before, state, f": {reason}" if reason else "", runbook.advice(state))
         text, code = (reason.message, reason.code) if reason else ("", None)
-        change = StateChange(
+        return StateChange(
             "primary",
             guest=status.name,
             uuid=status.uuid,
@@ -255,12 +268,19 @@ class EngineReporter:
             time=status.since,
             code=code,
         )
-        self._observer.on_state(replace(change, duration_ns=pause_ns))
+
+    def _reason(self) -> Problem | None:
+        """Return why the guest is in its state. A guest that is mirrored by choice has no reason."""
+        machine = self._machine
+        if machine.state is not PrimaryState.MIRRORED:
+            return machine.shortfall or machine.reason
+        cause = machine.shortfall or machine.suspend_problem or self._capture_problem
+        return problems.memory_given_up(cause) if cause and machine.reason else machine.reason
 
     def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
         machine, options, info = self._machine, self._options, self._domain.info
         since = previous.status.since if previous and previous.status.state == machine.state else time.time()
-        colo, state = self._colo.status(), machine.state
+        colo = self._colo.status()
         throttle = machine.flow.status(self._clock())
         status = PrimaryStatus(
             uuid=info.uuid,
@@ -269,7 +289,7 @@ class EngineReporter:
             hypervisor=info.hypervisor,
             state=machine.state,
             since=since,
-            reason=machine.shortfall or (state is PrimaryState.MIRRORED and machine.suspend_problem) or machine.reason,
+            reason=self._reason(),
             mode=options.mode or "remus",
             memory_problem=machine.policy.memory_problem,
             memory_refusal=machine.memory_refusal,
@@ -322,4 +342,5 @@ class EngineReporter:
         storage = problems.combined(storage, self._paths.problem if self._paths else None)
         if colo and colo.vm_lost_ns is not None:
             problem = problems.combined(VM_LOST.for_guest(self._domain.info.name), problem)
-        return problems.combined(storage, problem) or self._capture_problem or self._fencer.problem
+        capture = None if self._machine.state is PrimaryState.MIRRORED else self._capture_problem  # see _reason()
+        return problems.combined(storage, problem) or capture or self._fencer.problem

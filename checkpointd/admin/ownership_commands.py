@@ -111,8 +111,13 @@ def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> OverrideR
     data = f"memory and disks of epoch {replica.committed_epoch}, {ownership_overrides.age(acked)}"
     if replica.copy_to_promote == "secondary-vm":
         data = f"memory and disks of the secondary VM, which has run from epoch {replica.committed_epoch}"
-    elif replica.copy_to_promote == "disks":
+    elif replica.copy_to_promote == "disks" and replica.secondary_vm and replica.secondary_vm.lost:
         data = "the disks of the secondary VM, with all its writes. That VM has ended, so the guest boots"
+    elif replica.copy_to_promote == "disks":
+        data = (
+            f"the disks of epoch {replica.committed_epoch}, {ownership_overrides.age(acked)}. The guest was mirrored, "
+            "so it REBOOTS: its memory and its connections are lost"
+        )
     elif replica.secondary_vm and replica.secondary_vm.lost:
         data += (
             ". The secondary VM has ended, so all later changes are LOST, including those that the guest has confirmed "

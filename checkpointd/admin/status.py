@@ -48,7 +48,7 @@ class Health(StrEnum):
     """The overall health that `status` reports for all listed guests and their hosts."""
 
     HEALTHY = "healthy"
-    DEGRADED = "degraded"  # a guest is not protected, or a host or an etcd member is not known to work
+    DEGRADED = "degraded"  # a guest is below its chosen level, or a host or an etcd member is not known to work
     CRITICAL = "critical"  # a guest is blocked or has a split brain, or a fault affects all guests
 
 
@@ -59,7 +59,7 @@ class Status:
 
     schema: int = SCHEMA  # the version of this format
     health: Health  # `healthy`, `degraded` or `critical`
-    protected: bool  # whether every guest that should run is protected and could fail over; the exit code is then 0
+    protected: bool  # whether every guest that should run is at its chosen level and could fail over; exit code 0
     problems: tuple[Problem, ...]  # the faults that affect all guests, such as `no-quorum` or a frozen cluster
     link_problems: tuple[Problem, ...] = ()  # the redundant links that have failed
     warnings: tuple[Problem, ...] = ()  # risks, such as `certificate-expiring`, `drill-failed` or `device-model-memory`
@@ -311,12 +311,14 @@ class _LocalGuest:
         running = self._primary or self._blocked or self._secondary
         names = [running.domain if running else None, *(record.name for record in self._records)]
         host, standby = self._hosts()
+        role = self._primary or self._replica
         return GuestSummary(
             name=next(filter(None, names), self._uuid),
             uuid=self._uuid,
             domid=running.domid if running else None,
             arbiter=ArbiterKind.PAIR,
             state=state,
+            level=role.chosen_level if role else GuestState.PROTECTED,
             detail=detail,
             split_brain=self.split_brain,
             start_refusal=self._start_refusal(),

@@ -38,6 +38,7 @@ from checkpointd.util.errors import (
     DaemonError,
     NoSuchDomainError,
     OwnershipError,
+    UnsupportedGuestError,
     UsageError,
     WrongHostError,
 )
@@ -204,6 +205,11 @@ class _DirectMove:
                 f"The secondary of {self.name} is {self._peer}, not {to}. Nothing was changed. Omit --to, or protect "
                 f"the guest to {to} first."
             )
+        if status.memory_problem:
+            raise UnsupportedGuestError(
+                f"{self.name} cannot move live, so its move costs a reboot. {status.memory_problem.message} Nothing "
+                f"was changed. Shut the guest down, repeat this command, and boot the guest on {self._peer}."
+            )
         self._status, self._state_dir, self._output = status, Path(primary.state_dir), output
         self._began, self._began_monotonic = time.time(), time.monotonic()
         self._handover = _hand_over(primary, self.name, output)
@@ -230,10 +236,11 @@ class _DirectMove:
     def report_protection(self) -> None:
         name, here = shlex.quote(self.name), socket.gethostname()
         namespace = " --namespace NAMESPACE_OF_THAT_SECONDARY" if self._status.hypervisor == "embedded" else ""
+        mode = " --mode disks" if self._status.mode == "disks" else ""
         self._output.line(
             f"To protect it, start `checkpointd secondary` here unless it is running, and run on {self._peer}:"
         )
-        self._output.line(f"  checkpointd primary {name} --secondary {here}{namespace}")
+        self._output.line(f"  checkpointd primary {name} --secondary {here}{mode}{namespace}")
 
 
 class _UnfitOwnerMove:

@@ -11,9 +11,9 @@ from checkpointd.cli.declaration import Kind, declare
 DESCRIPTION = """\
 Start a guest from its replica on this host, without fencing. Run it on the secondary's host.
 
-If the secondary has a replica of the guest's memory, the guest resumes from the last acknowledged epoch. This is needed
-when fencing has failed or is not configured. If only the replica of its disks remains, this host becomes their owner,
-and you boot the guest. That also moves a guest that was shut down while it was protected.
+This is needed when fencing has failed or is not configured. A protected guest resumes from the last acknowledged epoch.
+A mirrored guest reboots from its disks. If the secondary no longer has an epoch, this host becomes the owner of the
+disks, and you boot the guest. That also moves a guest that was shut down while it was protected.
 
 MAKE SURE THAT THE GUEST IS NOT RUNNING ON ITS OLD HOST: this command cannot verify it. It is refused while heartbeats
 arrive from that host. It prints what it has verified, what it could not verify, and the age of the data.

@@ -12,6 +12,7 @@ from checkpointd.cli.stdio import printable
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import history
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.states import LEVELS
 from checkpointd.daemon.units import SECOND
 from checkpointd.util import selector
 from checkpointd.util.errors import StateError
@@ -104,16 +105,16 @@ def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, Stat
     outage that several agents have recorded is returned only once.
     """
     shown, last_seen = [], dict[tuple[str, str], float]()
-    protected: dict[str, bool] = {}  # by UUID, according to the events that are shown
+    protected: dict[str, bool] = {}  # or mirrored; by UUID, according to the events that are shown
     for host, event in events:
         if event.command:
             wanted = True
         elif _is_unprotected(event):
             has_moved = event.before == "handed-over" and event.state in ("stopping", "stopped")
-            wanted = protected.get(event.uuid, event.before == "protected") and not has_moved
+            wanted = protected.get(event.uuid, event.before in LEVELS) and not has_moved
             protected[event.uuid] = False
         elif event.role != "agent":
-            wanted = bool(event.duration_ns) or event.state in ("protected", "failed", *history.COLO_STATES)
+            wanted = bool(event.duration_ns) or event.state in (*LEVELS, "failed", *history.COLO_STATES)
             wanted |= event.role == history.DRILL_ROLE
         elif event.uuid:
             wanted = True
@@ -122,14 +123,14 @@ def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, Stat
             last_seen[event.state, event.reason] = event.time
         if wanted:
             shown.append((host, event))
-        if event.state == "protected" or event.state.startswith("term "):
-            protected[event.uuid] = event.state == "protected"
+        if event.state in LEVELS or event.state.startswith("term "):
+            protected[event.uuid] = event.state in LEVELS
     return shown
 
 
 def _is_unprotected(event: StateChange) -> bool:
     """Return whether a primary has entered a state in which it does not protect its guest, other than by a handover."""
-    others = ("protected", "handed-over", "failed", *history.COLO_STATES)
+    others = (*LEVELS, "handed-over", "failed", *history.COLO_STATES)
     return event.role == "primary" and event.state not in others and not event.duration_ns
 
 
@@ -140,7 +141,9 @@ def _summarize(event: StateChange) -> str:
         if event.code == "yielded":  # no other event names the cause
             text += f" {event.reason}"
     elif _is_unprotected(event):
-        text = f"No longer protected. {event.reason}".strip()
+        text = f"No longer {'mirrored' if event.before == 'mirrored' else 'protected'}. {event.reason}".strip()
+    elif event.state == "mirrored":
+        text = f"Mirrored. {event.reason}".strip()
     else:
         text = "Protected." if event.state == "protected" else event.reason
     return f"{event.guest or event.uuid}: {text}" if event.uuid else text

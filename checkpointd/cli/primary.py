@@ -15,7 +15,8 @@ DESCRIPTION = """\
 Protect a guest on this host. When the guest has sent network output, or at a fixed --interval, the primary briefly
 suspends it, copies its changes since the last checkpoint (an epoch), resumes it, and sends the epoch to the secondary.
 The output is buffered until the secondary acknowledges the epoch that produced it. With --mode colo the secondary also
-runs the guest, and output leaves as soon as both have produced it.
+runs the guest, and output leaves as soon as both have produced it. With --mode disks the guest is never suspended: an
+epoch has only its disk writes, and a failover reboots it.
 
   checkpointd primary web --secondary 192.0.2.2    after `keys trust`
   checkpointd primary --domid 4 --interval 100ms   with a local secondary

@@ -27,6 +27,7 @@ Run this on any host. Interrupting the command does not stop the copy.
   checkpointd protect web --restart --virtio --probe 'curl -fm 5 192.0.2.10'
   checkpointd protect db --standby gamma
   checkpointd protect cache --mode colo
+  checkpointd protect files --mode disks
 
 --restart first makes the changes that `checkpointd check` lists to the guest's xl file, and keeps the former one as
 NAME.cfg.orig. That is the file in /etc/xen that equals the running guest. To apply a file that differs from it, name it
@@ -71,7 +72,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     tuning = parser.add_argument_group("tuning")
     for name in PER_GUEST:
         options.add_argument(parser if name in EVERYDAY_OPTIONS else tuning, name, options.rows(PrimaryOptions)[name])
-    parser.add_argument("--no-wait", action="store_true", help="do not wait until the guest is protected")
+    parser.add_argument("--no-wait", action="store_true", help="do not wait until the guest is at its chosen level")
     cluster_commands.add_arguments(parser)
     declare(parser, Kind.CHANGE, secret=("probe",), dry_run=True)
 

@@ -22,7 +22,7 @@ from checkpointd.cluster.machine.capacity import shortages
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import utc
-from checkpointd.daemon.states import GuestState
+from checkpointd.daemon.states import LEVELS
 from checkpointd.daemon.units import SECOND, parse_duration
 from checkpointd.util import codec, selector
 from checkpointd.util.errors import NoSuchDomainError, ProtectionLostError
@@ -34,10 +34,12 @@ DESCRIPTION = """\
 Show the guests of the cluster, and those in a pair with this host. With GUEST,
 show the details. The command also works while etcd or the agent is down.
 
-The exit code is 0 if every guest shown is protected or stopped, and nothing
-prevents a failover. Otherwise it is 1, and the notes give the cause.
+The exit code is 0 if every guest shown is stopped or at its chosen level, and
+nothing prevents a failover. Otherwise it is 1, and the notes give the cause.
+The chosen level is mirrored with --mode disks, and otherwise protected.
 
   protected    the guest serves, and would survive the loss of either host
+  mirrored     the loss of its host would cost a reboot, but no confirmed write
   syncing      the guest is being copied to its standby
   unprotected  the guest would not survive the loss of a host
   switching    a failover, a switchover or a boot is in progress
@@ -45,7 +47,7 @@ prevents a failover. Otherwise it is 1, and the notes give the cause.
   stopped      the guest was shut down
   unknown      recent evidence from one of its hosts is missing
 
-  MODE       the mode in effect: remus or colo
+  MODE       the mode in effect: remus, colo or disks
   LAG        the work that a failover would lose
   PAUSE P99  99th percentile of the time that a checkpoint suspends the guest"""
 
@@ -56,7 +58,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     output.add_argument("--json", action="store_true", help="print one JSON object")
     output.add_argument("--watch", action="store_true", help="redraw the page every second, until Ctrl-C")
     parser.add_argument(
-        "--wait", choices=("protected",), help="first wait until a guest is protected and the exit code would be 0"
+        "--wait",
+        choices=("protected",),
+        help="first wait until a guest is protected, or mirrored with --mode disks, and the exit code would be 0",
     )
     parser.add_argument(
         "--timeout",
@@ -123,9 +127,9 @@ def _missing(status: Status, selection: Sequence[str]) -> list[str]:
 
 def _ends_wait(status: Status, selection: Sequence[str]) -> bool:
     """Return whether `--wait protected` can end: `status` would exit with code 0, every selected guest exists, and at
-    least one guest is protected. The last condition keeps the command waiting while the first primary starts.
+    least one guest runs. The last condition keeps the command waiting while the first primary starts.
     """
-    started = any(guest.state is GuestState.PROTECTED for guest in status.guests) and not _missing(status, selection)
+    started = any(guest.state in LEVELS for guest in status.guests) and not _missing(status, selection)
     return started and status.protected
 
 

@@ -11,7 +11,7 @@ from checkpointd.cli.tables import duration, table, wrapped
 from checkpointd.cluster.summary import EtcdSummary, GuestSummary, HostSummary
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.protection import STANDBY_SLOW
-from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
+from checkpointd.daemon.states import LEVELS, GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
     ColoStatus,
     GuestStatus,
@@ -108,9 +108,11 @@ def _latency(primary: PrimaryStatus | None) -> str:
 
 
 def _mode(guest: GuestSummary) -> str:
-    """Return the replication mode that is in effect for a guest: "colo", "remus", or "-" if it is unknown."""
+    """Return the replication mode that is in effect for a guest: "colo", "remus", "disks", or "-" if unknown."""
     if primary := guest.primary:
-        return primary.colo.mode if primary.colo else "remus"
+        return primary.colo.mode if primary.colo else primary.mode
+    if guest.replica and guest.replica.disks_only:
+        return "disks"
     if guest.replica and guest.replica.state is SecondaryState.STANDBY:
         vm = guest.replica.secondary_vm
         return "colo" if vm and vm.state in ("rolling-back", "comparing", "diverged") else "remus"
@@ -140,7 +142,7 @@ def _details(guest: GuestSummary, now: float) -> Iterator[Field]:
 def _role(label: str, role: GuestStatus, guest: GuestSummary, now: float) -> Iterator[Field]:
     seconds = max(int(now - role.since), 0) if role.state_age_ns is None else role.state_age_ns // SECOND
     # The primary's state covers only its own part of the protection.
-    is_partial = role.state is PrimaryState.PROTECTED and guest.state is not GuestState.PROTECTED
+    is_partial = isinstance(role, PrimaryStatus) and role.replication_state in LEVELS and guest.state not in LEVELS
     state = "replicating" if is_partial else role.state
     yield label, f"{state} for {duration(seconds * SECOND)}" + (f", peer {role.peer}" if role.peer else "")
     # The guest's note has the one hint to follow.
@@ -151,6 +153,8 @@ def _role(label: str, role: GuestStatus, guest: GuestSummary, now: float) -> Ite
 
 
 def _primary_details(primary: PrimaryStatus) -> Iterator[Field]:
+    if primary.memory_problem:
+        yield "  Moves", f"only with a reboot. {primary.memory_problem.message}"
     if primary.interval_ns:
         yield "  Interval", duration(primary.interval_ns)
     links = (f"{each.address} {'up' if each.up else 'down'}{' (active)' * each.active}" for each in primary.links)
@@ -191,7 +195,8 @@ def _replica_details(replica: ReplicaStatus) -> Iterator[Field]:
     if vm := replica.secondary_vm:
         rollback = f", rolled back to epoch {vm.base} in {duration(vm.rollback_ns)}" if vm.base else ""
         yield "  VM", vm.state + rollback
-        needs_force = vm.lost and replica.copy_to_promote != "disks"
+    if vm or replica.copy_to_promote == "disks":
+        needs_force = vm and vm.lost and replica.copy_to_promote != "disks"
         yield "  Promotes", "nothing without --force" if needs_force else replica.copy_to_promote or "-"
 
 

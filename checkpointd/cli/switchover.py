@@ -15,6 +15,9 @@ Move a protected guest to the host that has its replica, with its memory, its di
 The guest is paused for one checkpoint and for its start on the other host. No fence is needed. If the other host cannot
 start the guest, it keeps running where it is. Interrupting this command does not interrupt the switchover.
 
+A mirrored guest moves live too: its memory is synced first. If its type excludes that, the move costs a reboot, and the
+command says so before it changes anything.
+
 In a cluster, run it on any host. If --to is not the standby, it first receives the disks, while the guest stays
 protected. The command returns when the guest is protected again, or cannot be. Repeat it to wait for a move that is in
 progress. To cancel that move, give the guest's present host as --to.

@@ -23,7 +23,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, State
 
 from checkpointd import __version__
 from checkpointd.daemon.distributions import Histogram, PhaseSummary
-from checkpointd.daemon.states import RoleState, SecondaryState
+from checkpointd.daemon.states import GuestState, RoleState, SecondaryState
 from checkpointd.daemon.status import (
     Bottleneck,
     ColoStatus,
@@ -178,7 +178,7 @@ class GuestMetrics(Metrics, Generic[Status]):
             "checkpointd_state", "Replication state of the guest.", {str(each): each == state for each in self._states}
         )
         ready = snapshot is not None and not snapshot.status.fault
-        yield _gauge_of("ready", "0 if the guest should be protected, and is not. See `checkpointd status`.", ready)
+        yield _gauge_of("ready", "0 if the guest is below its chosen level. See `checkpointd status`.", ready)
         yield _gauge_of(
             "protected_timestamp_seconds",
             "Since when the guest has been protected; absent otherwise.",
@@ -186,7 +186,7 @@ class GuestMetrics(Metrics, Generic[Status]):
         )
         yield _gauge_of(
             "unprotected_timestamp_seconds",
-            "Since when the guest has unexpectedly not been protected; absent otherwise.",
+            "Since when the guest has unexpectedly been below its chosen level; absent otherwise.",
             since if protected is False else NEVER,
         )
         yield _gauge_of("peer_connected", "1 if the peer is reachable.", bool(snapshot and snapshot.peer_connected))
@@ -206,6 +206,8 @@ class GuestMetrics(Metrics, Generic[Status]):
             guest_state, problem = status.verdict
             verdict.add_metric([guest_state.value, problem.code if problem else ""], 1)
         yield verdict
+        text = "1 with --mode disks, in which `mirrored` is the guest's chosen level."
+        yield _gauge_of("disks_mode_enabled", text, status is not None and status.chosen_level is GuestState.MIRRORED)
         fitness = (status.fitness if status else NO_EVIDENCE).by_resource()
         yield _family_of(
             GaugeMetricFamily,

@@ -1,8 +1,8 @@
 """The rules by which evidence about a guest becomes its state (docs/design/health.md). Pure.
 
-`protected` means that the guest serves now, and would survive the loss of either host now. Each piece of evidence
-yields a verdict, and the worst one is the result. GuestStatus.verdict applies this to one daemon, and
-cluster/summary.py adds the agents.
+`protected` means that the guest serves now, and would survive the loss of either host now. `mirrored` needs the same
+evidence, but the loss of the owner would cost a reboot. Each piece of evidence yields a verdict, and the worst one is
+the result. GuestStatus.verdict applies this to one daemon, and cluster/summary.py adds the agents.
 """
 
 from __future__ import annotations
@@ -26,6 +26,11 @@ OWNER_NOT_READY: Final = Problem(
     "The owner has not confirmed that the guest serves and is protected.",
     "Run `checkpointd status` there.",
 )
+MEMORY_MISSING: Final = Problem(
+    "memory-sync",
+    "The standby has only the guest's disks, so a failover would reboot the guest.",
+    "`checkpointd status` on the owner shows why.",
+)
 # Only a note: the guest stays protected.
 STANDBY_SLOW: Final = Problem(
     "standby-slow",
@@ -41,11 +46,14 @@ def worst(verdicts: Iterable[Verdict]) -> Verdict:
 
 def combined_verdict(primary: Verdict, replica: Verdict) -> Verdict:
     """Return the worse of the primary's and the secondary's verdicts on a guest, each a (guest state, problem). One
-    that only reports the peer as not ready is ignored, because the peer's own verdict is available.
+    that only reports the peer as not ready is ignored, because the peer's own verdict is available. If both report
+    that, neither names the level. If both report `mirrored`, the primary's counts, because it has the cause.
     """
+    if primary[0] is replica[0] is GuestState.MIRRORED:
+        return primary
     indirect = STANDBY_NOT_READY.code, OWNER_NOT_READY.code
     direct = [each for each in (primary, replica) if not (each[1] and each[1].code in indirect)]
-    return worst(direct or [(GuestState.PROTECTED, None)])
+    return worst(direct or [replica])
 
 
 def fitness_verdicts(role: Literal["owner", "standby"], fitness: Fitness) -> Iterator[Verdict]:

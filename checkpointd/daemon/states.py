@@ -59,6 +59,8 @@ class GuestState(StrEnum):
     STOPPED = "stopped"  # the guest was shut down
 
 
+LEVELS: Final = (GuestState.MIRRORED, GuestState.PROTECTED)  # the states in which the guest's standby is up to date
+
 # What the state of one role implies for the guest. GuestStatus.verdict refines it by the role's problem.
 GUEST_STATES: Final[dict[RoleState, GuestState]] = {
     PrimaryState.CONNECTING: GuestState.UNPROTECTED,

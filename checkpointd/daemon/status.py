@@ -14,8 +14,23 @@ from typing import Final, Literal, cast
 
 from checkpointd.daemon.drill import DrillResult
 from checkpointd.daemon.failure import Failure
-from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Verdict, fitness_verdicts, worst
-from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
+from checkpointd.daemon.protection import (
+    MEMORY_MISSING,
+    OWNER_NOT_READY,
+    STANDBY_NOT_READY,
+    Verdict,
+    fitness_verdicts,
+    worst,
+)
+from checkpointd.daemon.states import (
+    GUEST_STATES,
+    INACTIVE_STATES,
+    LEVELS,
+    GuestState,
+    PrimaryState,
+    RoleState,
+    SecondaryState,
+)
 from checkpointd.daemon.units import MINUTE, SECOND, format_duration, format_rate, format_share
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
@@ -82,11 +97,23 @@ class GuestStatus:
         return self.state in INACTIVE_STATES
 
     @property
+    def chosen_level(self) -> GuestState:
+        """The state in which the guest is healthy: `mirrored` with `--mode disks`, and otherwise `protected`."""
+        raise NotImplementedError
+
+    @property
+    def replication_state(self) -> GuestState:
+        """The guest's state by its replication alone, without any problem or evidence about its hosts."""
+        return GUEST_STATES[self.state]
+
+    @property
     def verdict(self) -> Verdict:
-        """The guest's overall state and the problem that causes it, if any, as far as this daemon can determine."""
+        """The guest's overall state and the problem that causes it, if any, as far as this daemon can determine.
+        `mirrored` has a problem unless it is the guest's chosen level.
+        """
         own, (owner, standby) = self._replication_verdict(), self.owner_and_standby()
         hosts = [*fitness_verdicts("owner", owner), *fitness_verdicts("standby", standby)]
-        if own[0] is GuestState.PROTECTED:
+        if own[0] in LEVELS:
             return worst(hosts) if hosts else self._peer_verdict() or own
         if GUEST_STATES[self.state] is GuestState.SWITCHING:
             # The guest is leaving the owner, so only a fault of the standby keeps it from its clients.
@@ -98,14 +125,13 @@ class GuestStatus:
 
     @property
     def fault(self) -> Problem | None:
-        """Why the guest is not protected although it should be, or None. `/readyz` and the metrics use this.
+        """Why the guest is below its chosen level although it should not be, or None. For `/readyz` and the metrics.
 
-        While the daemon's state is one that normally protects the guest, this may be an unfit host or a peer that is
-        not ready. In any other state, it is only this daemon's own problem, the field `not_ready`.
+        While the standby is up to date, this may be the missing memory, an unfit host or a peer that is not ready. In
+        any other state, it is only this daemon's own problem, the field `not_ready`.
         """
         state, problem = self.verdict
-        is_replicating = GUEST_STATES[self.state] is GuestState.PROTECTED
-        return problem if is_replicating and state is not GuestState.PROTECTED else self.not_ready
+        return problem if self.replication_state in LEVELS and state is not GuestState.PROTECTED else self.not_ready
 
     def owner_and_standby(self) -> tuple[Fitness, Fitness]:
         """Return the fitness of the owner and that of the standby."""
@@ -116,12 +142,15 @@ class GuestStatus:
         raise NotImplementedError
 
     def _replication_verdict(self) -> Verdict:
-        state, problem = GUEST_STATES[self.state], self.not_ready or self.reason  # not_ready includes the reason
+        state, problem = self.replication_state, self.not_ready or self.reason  # not_ready includes the reason
+        # The reason of a primary in the state `mirrored` concerns only the memory.
+        if state is GuestState.MIRRORED and not self.not_ready and (self.state is PrimaryState.MIRRORED or not problem):
+            return state, None if state is self.chosen_level else problem or MEMORY_MISSING
         if problem is None:
             return state, None
         if state is GuestState.SWITCHING and problem.code in _FAILOVER_OBSTACLES:
             state = GuestState.BLOCKED
-        elif state is GuestState.PROTECTED and self.not_ready:
+        elif state in LEVELS and self.not_ready:
             state = GuestState.UNPROTECTED
         return _STATE_BY_PROBLEM.get(problem.code, state), problem
 
@@ -387,7 +416,11 @@ class PrimaryStatus(GuestStatus):
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated
     sync: SyncStatus | None = None  # null unless a sync is running or queued
     learner: LearnerStatus | None = None  # null unless the disks are being copied to the next standby
-    colo: ColoStatus | None = None  # null with `--mode remus`
+    colo: ColoStatus | None = None  # null without `--mode colo`
+
+    @property
+    def chosen_level(self) -> GuestState:
+        return GuestState.MIRRORED if self.mode == "disks" else GuestState.PROTECTED
 
     def owner_and_standby(self) -> tuple[Fitness, Fitness]:
         return self.fitness, self.peer_fitness
@@ -447,6 +480,7 @@ class ReplicaStatus(GuestStatus):
     replica_domid: int | None = None  # the paused domain whose memory is the replica; null if there is none
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
     copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` for a boot; null without a replica
+    disks_only: bool = False  # whether the primary has declined a replica of the memory, as with `--mode disks`
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
     never_acked: bool = False  # whether this process has acknowledged no epoch of the guest, in any session
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null
@@ -459,6 +493,15 @@ class ReplicaStatus(GuestStatus):
         """
         drill = self.last_drill
         return drill if drill and drill.problem and self.state is SecondaryState.STANDBY else None
+
+    @property
+    def chosen_level(self) -> GuestState:
+        return GuestState.MIRRORED if self.disks_only else GuestState.PROTECTED
+
+    @property
+    def replication_state(self) -> GuestState:
+        is_mirrored = self.state is SecondaryState.STANDBY and self.copy_to_promote == "disks"
+        return GuestState.MIRRORED if is_mirrored else GUEST_STATES[self.state]
 
     def owner_and_standby(self) -> tuple[Fitness, Fitness]:
         return self.peer_fitness, self.fitness

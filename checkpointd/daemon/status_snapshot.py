@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final, Generic, Protocol, Self, TypeVar
 
-from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState
+from checkpointd.daemon.states import INACTIVE_STATES, GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus
 from checkpointd.util.problem import Problem
 
@@ -79,18 +79,24 @@ class StatusSnapshot(Generic[Status]):
         return replace(self, status=status, alarms=alarms, peer_connected=status.peer_connected)
 
 
-def is_protected(state: RoleState) -> bool | None:
-    """Return whether a guest in this state is protected; None: no protection is expected in this state."""
-    return None if state in NOT_EXPECTED else GUEST_STATES[state] is GuestState.PROTECTED
+def is_protected(status: GuestStatus) -> bool | None:
+    """Return whether a guest is protected by its replication state. None: that is not expected, because the role has
+    no part in it, or the guest is mirrored by choice.
+    """
+    if status.state in NOT_EXPECTED or status.replication_state is status.chosen_level is GuestState.MIRRORED:
+        return None
+    return status.replication_state is GuestState.PROTECTED
 
 
 def protection_since(previous: StatusSnapshot[Status] | None, status: Status) -> float:
     """Return the Unix time at which the guest last became protected, unprotected or not in need of protection, judged
     by its replication state. `status` is about to be published, and `previous` is the snapshot before it.
     """
-    if previous and is_protected(previous.status.state) is is_protected(status.state):
+    if previous and is_protected(previous.status) is is_protected(status):
         return previous.protection_since
-    return status.since
+    return (
+        time.time() if previous and previous.status.state is status.state else status.since
+    )  # `standby` has two levels
 
 
 class ProtectionTimer:
@@ -111,8 +117,8 @@ class ProtectionTimer:
         """Return whether the guest is protected, and since which Unix time. The first value is None if no protection is
         expected in the guest's state.
         """
-        replicating = is_protected(snapshot.status.state)
-        protected = replicating and not snapshot.status.fault
+        status, replicating = snapshot.status, is_protected(snapshot.status)
+        protected = False if status.state not in NOT_EXPECTED and status.fault else replicating
         with self._lock:
             is_explained = protected is replicating and snapshot.protection_since != self._replication_since
             # A further fault does not restart the time without protection.

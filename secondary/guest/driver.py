@@ -361,6 +361,8 @@ class GuestDriver:
             case messages.SyncRequest() if has_live_session(self.machine):
                 self._send(self._host.syncs.request(self.uuid, message, self._clock()))
             case messages.MemoryRequest(attempt, wanted):
+                self._status_changed |= self._reporter.disks_only is wanted
+                self._reporter.disks_only = not wanted
                 is_new = wanted and attempt > self.machine.session.attempt
                 self._handle(ev.MemoryRequested(session, attempt, wanted, self._shortage() if is_new else None))
             case messages.ColoRequest(attempt):
@@ -724,7 +726,7 @@ class GuestDriver:
     def _start_session(self, step: ev.BeginSession) -> None:
         peer, hello = self._connections.start_session(step)
         self._reporter.name, self._reporter.address = hello.info.name, peer.address
-        self._reporter.in_colo_mode = False
+        self._reporter.in_colo_mode = self._reporter.disks_only = False
         self._cancel_digests()
         self._receiver.start_session(hello)
         self._network_monitor.follow(self._host.hypervisor.attachments(hello.info), hello.network)

@@ -524,7 +524,7 @@ class Engine:
     def on_state(self, change: StateChange) -> None:
         self.states.append(change.state)
 
-    def on_colo_event(self, change: StateChange) -> None:
+    def on_event(self, change: StateChange) -> None:
         pass
 
     def on_progress(self, copied: int, total: int) -> None:

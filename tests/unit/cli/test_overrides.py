@@ -30,6 +30,7 @@ from checkpointd.util.errors import (
     DaemonError,
     OwnershipError,
     ProtectionLostError,
+    UnsupportedGuestError,
     UsageError,
     WrongHostError,
 )
@@ -125,6 +126,19 @@ def test_request_is_reported_to_continue_unless_its_refusal_has_arrived(
     shell.refuses = fault is None
     assert shell.run(*line.split()) != 0
     assert ("continues" in shell.output) == bool(fault)
+
+
+def test_failover_of_a_mirrored_guest_names_the_reboot(shell: Shell) -> None:
+    shell.daemon("secondary", WAITS | {"copy_to_promote": "disks"})
+    assert shell.run("failover", "web", "--force") == 0
+    assert re.search(r"Data: the disks of epoch 7, .* so it REBOOTS", shell.output)
+
+
+@pytest.mark.parametrize("flags", [(), ("--dry-run",)])
+def test_switchover_that_cannot_be_live_names_the_reboot_in_advance(shell: Shell, flags: tuple[str, ...]) -> None:
+    shell.daemon("primary", WAITS | {"mode": "disks", "memory_problem": {"code": "pv-guest", "message": "It is PV."}})
+    assert (shell.run("switchover", "web", *flags), shell.commands) == (UnsupportedGuestError.exit_code, [])
+    assert "its move costs a reboot. It is PV. Nothing was changed." in shell.output
 
 
 def test_failover_suspect_replica_is_reported_with_its_epoch(shell: Shell) -> None:

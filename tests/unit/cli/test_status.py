@@ -45,12 +45,13 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import LocalGuest
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.problems import memory_given_up
 from checkpointd.secondary.guest.status import primary_stuck
 from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainState, EndReason
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError, StateError
-from checkpointd.util.fitness import FIT
+from checkpointd.util.fitness import FIT, NO_EVIDENCE
 from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.examples.status import READY_PRIMARY
 
@@ -572,6 +573,64 @@ def test_wait_ends_when_the_primary_is_protected(fake: FakeDaemons, run: Run, mo
     monkeypatch.setattr(time, "sleep", sleep)
     assert run("--wait", "protected")[0] == 0
     assert len(polls) == 3
+
+
+MEMORY_REFUSED = memory_given_up(Problem("insufficient-memory", "The standby has too little memory."))
+
+
+def mirror(fake: FakeDaemons, roles: str, mode: str, reason: Problem | None = None) -> None:
+    if "owner" in roles:
+        fake.primary(state=PrimaryState.MIRRORED, mode=mode, reason=reason)
+    if "standby" in roles:
+        fake.secondary(replace(STANDBY, copy_to_promote="disks", disks_only=mode == "disks"))
+
+
+@pytest.mark.parametrize("roles", ["owner", "standby", "owner and standby"])
+@pytest.mark.parametrize("mode", ["disks", "remus", "colo"])
+def test_mirrored_guest_is_healthy_only_in_mode_disks(fake: FakeDaemons, run: Run, roles: str, mode: str) -> None:
+    mirror(fake, roles, mode)
+    is_chosen = mode == "disks"
+    code, text = run("--json")
+    status = json.loads(text)
+    (guest,) = status["guests"]
+    assert (guest["state"], guest["level"]) == ("mirrored", "mirrored" if is_chosen else "protected")
+    assert (code, status["health"], status["protected"]) == (
+        (0, "healthy", True) if is_chosen else (1, "degraded", False)
+    )
+    assert run("--wait", "protected", "--timeout", "1ms")[0] == (0 if is_chosen else ProtectionLostError.exit_code)
+    text = unwrapped(run()[1])
+    assert (" disks - " in text, "a failover would reboot the guest" in text) == (is_chosen, not is_chosen)
+
+
+@pytest.mark.parametrize("code", ["insufficient-memory", "replication-too-slow", "readiness-check-pending"])
+def test_mirrored_guest_shows_the_cause_that_its_owner_reports(fake: FakeDaemons, run: Run, code: ProblemCode) -> None:
+    mirror(fake, "owner and standby", "remus", replace(MEMORY_REFUSED, code=code))
+    text = unwrapped(run("kv")[1])
+    assert "State: mirrored" in text
+    assert MEMORY_REFUSED.message in text
+
+
+@pytest.mark.parametrize(
+    ("owner", "standby", "state"),
+    [
+        ({"standby_ready": False}, None, "unprotected"),
+        ({"peer_fitness": NO_EVIDENCE}, None, "unknown"),
+        ({"not_ready": Problem("output-blocked", "Blocked.")}, None, "blocked"),
+        (None, {"owner_ready": False}, "unknown"),
+        (None, {"not_ready": NO_FENCE}, "unprotected"),
+        (None, {"reason": primary_stuck(9 * SECOND)}, "unknown"),
+        ({"standby_ready": False}, {"owner_ready": False}, "unknown"),
+    ],
+)
+def test_mirrored_needs_the_same_evidence_as_protected(
+    fake: FakeDaemons, run: Run, owner: dict[str, Any] | None, standby: dict[str, Any] | None, state: str
+) -> None:
+    if owner:
+        fake.primary(state=PrimaryState.MIRRORED, mode="disks", **owner)
+    if standby:
+        fake.secondary(replace(STANDBY, copy_to_promote="disks", disks_only=True, **standby))
+    code, text = run("--json")
+    assert (code, json.loads(text)["guests"][0]["state"]) == (1, state)
 
 
 def test_blocked_guest_without_primary_is_shown(fake: FakeDaemons, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

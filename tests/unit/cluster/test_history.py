@@ -42,6 +42,12 @@ def test_history_shows_one_cause_between_two_periods_of_protection(states: list[
     assert shown(events) == ["Protected.", between, "Protected."]
 
 
+def test_history_shows_each_level_and_its_loss() -> None:
+    states = ["syncing", "mirrored", "protected", "mirrored", "invalidating", "connecting", "syncing"]
+    events = [StateChange("primary", "web", "web", *pair, "Why.") for pair in itertools.pairwise(states)]
+    assert shown(events) == ["Mirrored. Why.", "Protected.", "Mirrored. Why.", "No longer mirrored. Why."]
+
+
 @pytest.mark.parametrize("lasts", [False, True])
 def test_loss_of_protection_during_replication_is_recorded_if_it_lasts(lasts: bool) -> None:
     events: list[StateChange] = []

@@ -21,7 +21,7 @@ from checkpointd.daemon.status import (
     ThrottleCause,
     ThrottleStatus,
 )
-from checkpointd.daemon.status_snapshot import NOT_EXPECTED, is_protected
+from checkpointd.daemon.status_snapshot import NOT_EXPECTED
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
@@ -268,8 +268,35 @@ def test_every_series_has_identifying_labels(primary: PrimaryMetrics) -> None:
 
 def test_every_state_is_classified() -> None:
     assert set(GUEST_STATES) == {*PrimaryState, *SecondaryState}
-    assert {str(state) for state in GUEST_STATES if is_protected(state)} == {"protected", "standby"}
+    assert {str(state) for state, guest in GUEST_STATES.items() if guest == "protected"} == {"protected", "standby"}
     assert set(map(str, NOT_EXPECTED)) == {"waiting", "invalidated", "ended", "stopping", "stopped"}
+
+
+@pytest.mark.parametrize("role", ["primary", "secondary"])
+@pytest.mark.parametrize("is_chosen", [True, False])
+def test_mirrored_guest_is_never_protected_and_ready_only_by_choice(role: str, is_chosen: bool) -> None:
+    metrics: PrimaryMetrics | ReplicaMetrics
+    if role == "primary":
+        metrics, mode = PrimaryMetrics("kv", UUID, list(PrimaryState)), "disks" if is_chosen else "remus"
+        publish(metrics, PrimaryStatus(uuid=UUID, state=PrimaryState.MIRRORED, since=1, mode=mode, **READY_PRIMARY))
+    else:
+        metrics = SecondaryMetrics(list(SecondaryState)).domain(UUID)
+        status = ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=1, **READY_REPLICA)
+        publish(metrics, replace(status, copy_to_promote="disks", disks_only=is_chosen))
+    found = values(metrics.registry)
+    assert found["checkpointd_ready"] == found["checkpointd_disks_mode_enabled"] == is_chosen
+    assert f'checkpointd_guest_state{{reason="{"" if is_chosen else "memory-sync"}",state="mirrored"}}' in found
+    assert "checkpointd_protected_timestamp_seconds" not in found
+    assert ("checkpointd_unprotected_timestamp_seconds" in found) is not is_chosen
+
+
+def test_standby_is_protected_since_its_first_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
+    metrics = SecondaryMetrics(list(SecondaryState)).domain(UUID)
+    status = ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=1000, **READY_REPLICA)
+    publish(metrics, replace(status, copy_to_promote="disks"))
+    monkeypatch.setattr("time.time", lambda: 1060.0)
+    publish(metrics, replace(status, copy_to_promote="checkpoint"))
+    assert values(metrics.registry)["checkpointd_protected_timestamp_seconds"] == 1060
 
 
 @pytest.mark.parametrize("role", ["primary", "secondary"])
