@@ -20,6 +20,7 @@ from tests.support.chaos.kill_plans import (
     Phase,
     Plan,
     during_failover,
+    mirrored,
     steady,
 )
 from tests.support.chaos.kills import run_plan
@@ -59,6 +60,10 @@ PLANS = [
     Plan(SEED, Phase.INITIAL_SYNC, MACHINE, "send.end"),
     Plan(SEED, Phase.INITIAL_SYNC, SECONDARY_ONLY, DISK_COPY, 20),
     Plan(SEED, Phase.RESYNC, MACHINE, "send.frame"),
+    Plan(SEED, Phase.INITIAL_SYNC, MACHINE, "primary.before-precopy"),
+    # --mode disks
+    mirrored("primary.after-release", MACHINE, SEED),
+    mirrored("disk.done", GUEST, SEED),
     # during the failover
     during_failover("secondary.before-fence", ENGINE, SECONDARY_ONLY, SEED),
     during_failover("secondary.before-fence", ENGINE, STALL, SEED, returns=True),

@@ -7,8 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.hypervisor.base import NoSpaceError
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
+from checkpointd.primary.machine import yield_policy
 from checkpointd.wire.frames import Kind
 from tests.support.harness.clock import NEVER_NS, ON_REQUEST_NS
 from tests.support.harness.processes import until
@@ -65,11 +67,6 @@ def test_output_waits_for_the_ack_of_a_disk_epoch(pair: Pair) -> None:
     assert transport.receive(0) is None
     acks.stop()
     until(lambda: transport.receive(0.01), "the reply")
-
-
-def test_sync_passes_through_mirrored(pair: Pair) -> None:
-    _, _, engine = pair.protected(disk=DISK)
-    assert engine.states[-3:] == ["syncing", "mirrored", "protected"]
 
 
 @pytest.mark.representative
@@ -155,3 +152,15 @@ def test_new_engine_continues_with_the_mirrored_disks(pair: Pair) -> None:
     pair.engine(guest, secondary, mode="disks").wait("mirrored")
     save_keys(guest, "two")
     assert_boots_with("two", guest, secondary)
+
+
+def test_failed_disk_moves_a_mirrored_guest_by_a_boot(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    guest, secondary, engine = mirrored(pair, mode="disks")
+    until(lambda: engine.machine.fitness.ok and engine.machine.peer_fitness.ok, "evidence from both hosts")
+    save_keys(guest, "one")
+    monkeypatch.setattr(engine.domain.disks, "retries_errors", False)
+    monkeypatch.setattr(engine.domain.disks, "io_error", lambda: volume_problem("the volume", errno.EIO))
+    until(lambda: engine.service.status().yield_obstacle, "the fault's detection")
+    engine.clock.jump(yield_policy.CONFIRMATION_NS)
+    assert secondary.wait(guest, "active").promoted_copy == "disks"
+    assert [guest.client("reader-" + key).get(key).value for key in KEYS] == ["one"] * len(KEYS)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 HOST, PRIMARY, SECONDARY = "host", "primary", "secondary"
@@ -54,6 +54,13 @@ REQUEST_POINTS = ("host.step", "host.input-logged", "host.release", *SAVE_POINTS
 HOST_POINTS = (*REQUEST_POINTS, "host.suspended")
 DISK_COPY = "disk.copy"  # in the guest's host process, during the initial sync
 EPOCH_POINTS = ENGINE_POINTS + SECONDARY_POINTS + HOST_POINTS
+DISK_EPOCH_POINTS = (
+    "primary.before-disk-epoch",
+    "hv.output_close",
+    *ENGINE_POINTS[ENGINE_POINTS.index("send.frame") :],
+    *(point for point in SECONDARY_POINTS if point != "secondary.mid-commit"),
+    *SAVE_POINTS,
+)
 # Hit during pre-copy: before the first epoch, and after an engine restart.
 PRECOPY_POINTS = ("primary.before-precopy", "hv.harvest", "hv.types", "send.frame", "send.end")
 BEFORE_FENCE = ("secondary.before-probe", "secondary.before-fence")
@@ -70,8 +77,9 @@ FAILOVER_POINTS = (*BEFORE_FENCE, "secondary.after-fence", *TERM_STORED)
 
 
 class Phase(StrEnum):
-    INITIAL_SYNC = "initial sync"  # nothing is committed yet
+    INITIAL_SYNC = "initial sync"  # no checkpoint is committed yet
     STEADY = "steady"
+    MIRRORED = "mirrored"  # the same, with --mode disks
     RESYNC = "resync"  # by a second engine; the replica holds an epoch of the first
     FAILOVER = "failover"
 
@@ -137,6 +145,11 @@ def steady(point: str, victims: Victims, seed: int, *, returns: bool = True) -> 
     return Plan(seed, Phase.STEADY, victims, point, hit, returns)
 
 
+def mirrored(point: str, victims: Victims, seed: int, *, returns: bool = True) -> Plan:
+    """Return a kill of a guest in --mode disks."""
+    return replace(steady(point, victims, seed, returns=returns), phase=Phase.MIRRORED)
+
+
 def during_failover(point: str, trigger: Victims, victims: Victims, seed: int, *, returns: bool = False) -> Plan:
     """Return a kill during the failover that the kills of `trigger` cause."""
     return Plan(seed, Phase.FAILOVER, victims, point, returns=returns, trigger=trigger)
@@ -150,6 +163,8 @@ def matrix(seed: int, each: int) -> list[Plan]:
             victims, returns = EPOCH_KILLS[n % len(EPOCH_KILLS)]
             plans.append(steady(point, victims, seed + n, returns=returns))
         plans.append(steady(point, STALL, seed))
+    for point in DISK_EPOCH_POINTS:
+        plans += [mirrored(point, MACHINE if n % 2 else GUEST, seed + n) for n in range(min(each, 2))]
     for phase, points in ((Phase.INITIAL_SYNC, (*PRECOPY_POINTS, DISK_COPY)), (Phase.RESYNC, PRECOPY_POINTS)):
         for point in points:
             for n in range(each):

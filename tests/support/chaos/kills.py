@@ -141,7 +141,13 @@ class Scenario:
 
     def expect_failover(self, known_acked: int | None = None) -> None:
         """Check that the guest runs on the secondary, if there was a replica."""
+        may_boot = self.plan.phase in (Phase.INITIAL_SYNC, Phase.MIRRORED)
+        self.on.clients.connect(connected=not may_boot)  # they would take a boot for the loss of their writes
         status = wait_failover(self.on)
+        if may_boot and status and status["promoted_copy"] == "disks":
+            self._expect_booted()
+            return
+        self.on.clients.connect(connected=True)
         if status is None:
             # No epoch was committed, so the secondary must not start the guest.
             never = not reported(self.on.process_of(SECONDARY), "standby", *FAILOVER_STATES)
@@ -161,6 +167,15 @@ class Scenario:
         )
         self.report.violations += self.on.prove_replica(epoch)
         self.expect_running("secondary")
+
+    def _expect_booted(self) -> None:
+        """Check that the guest runs only on the secondary, and has every value that a client has saved."""
+        self.report.failed_over = True
+        places = [place for place, _ in self.on.hosts()]
+        self.check(places == ["secondary"], f"guests run in {places}")
+        self.on.clients.abort()
+        self.report.replies = len(self.on.clients.seen)
+        self.report.violations += self.on.clients.booted()
 
     def expect_running(self, namespace: str) -> None:
         """Check that the guest runs only in `namespace`, serves every client, and has lost no visible state."""
@@ -248,10 +263,14 @@ class EpochScenario(Scenario):
                 clock_of(self.on.process_of(SECONDARY)).advance(NEVER_NS)  # --engine-restart-timeout
             self.expect_failover(known)
 
+    @property
+    def _is_steady(self) -> bool:
+        return self.plan.phase in (Phase.STEADY, Phase.MIRRORED)
+
     def _armed(self, points: tuple[str, ...]) -> str:
         wanted = self.plan.point in points
         # On a busy machine the full sync hits a failpoint more often.
-        after = "secondary.after-commit@2>" if self.plan.phase is Phase.STEADY and points is SECONDARY_POINTS else ""
+        after = "secondary.after-commit@2>" if self._is_steady and points is SECONDARY_POINTS else ""
         return f"{after}{self.plan.point}@{self.plan.hit}=stop" if wanted else ""
 
     def _start(self) -> None:
@@ -260,13 +279,14 @@ class EpochScenario(Scenario):
         if early:
             self.on.clients.start()
         self.on.start_secondary(faults=self._armed(SECONDARY_POINTS))
-        engine = self._armed((*ENGINE_POINTS, *PRECOPY_POINTS))
+        engine = self._armed((*ENGINE_POINTS, *PRECOPY_POINTS, "primary.before-disk-epoch"))
         if self.plan.phase is Phase.RESYNC:
             self.on.start_primary().state("protected")
             self.on.process_of(PRIMARY).kill()
-        self.on.start_primary(faults=engine)
+        is_mirrored = self.plan.phase is Phase.MIRRORED
+        self.on.start_primary(*["--mode=disks"] * is_mirrored, faults=engine)
         if not early:
-            self.on.process_of(PRIMARY).state("protected")
+            self.on.process_of(PRIMARY).state("mirrored" if is_mirrored else "protected")
             self.on.clients.start()
 
     def _inject(self) -> int | None:
@@ -280,7 +300,8 @@ class EpochScenario(Scenario):
         else:
             target = self.on.process_of(plan.target_role)
             assert wait_stopped(target.pid), f"{target.name} exited before the failpoint\n{target.tail()}"
-            if plan.phase is Phase.STEADY and not reported(self.on.process_of(SECONDARY), "standby"):
+            level = "protected" if plan.phase is Phase.STEADY else "mirrored"
+            if self._is_steady and not reported(self.on.process_of(PRIMARY), level):
                 raise _TooEarlyError
         known: int | None = None
         if target is not self.on.primary:

@@ -163,16 +163,20 @@ class Clients:
             load.stop()
         return self.violations()
 
+    def connect(self, *, connected: bool) -> None:
+        """Set whether requests are sent. Otherwise they time out at once."""
+        for transport in self._transports:
+            transport.disconnected = not connected
+
     def abort(self) -> list[str]:
         """Stop the load on a guest that no longer replies. Return violations()."""
-        for transport in self._transports:
-            transport.disconnected = True
+        self.connect(connected=False)
         return self.finish()
 
     def booted(self) -> list[str]:
         """After finish() or abort(), read back all keys from a guest that has booted since. Return violations()."""
-        for transport, load in zip(self._transports, self._loads, strict=True):
-            transport.disconnected = False
+        self.connect(connected=True)
+        for load in self._loads:
             load.booted()
         return self.violations()
 
