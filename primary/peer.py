@@ -129,6 +129,7 @@ class SecondaryPeer:
             disks=self._record.lineage.disks,
             arbiter=self._record.arbiter,
             colo=self.settings.colo,
+            disks_only=self.settings.disks_only,
             network=self.settings.network,
             lossless=self._lossless,
             mirrors=self._domain.disks is not None,

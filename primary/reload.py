@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.daemon import logs
@@ -73,11 +74,12 @@ class Reloader:
         self._lock = threading.Lock()
         self._engine: Reconfigurable | None = None
         self._colo_obstacle: str | None = None  # why the guest cannot run in COLO mode
-        self._inherited: tuple[OwnershipStore, str] | None = None  # its record, if that has COLO mode from the peer
+        self._inherited: str | None = None  # the mode that the guest had on its other host
+        self._end_inheritance: Callable[[], None] = lambda: None  # removes that from this host's state
         self.current = _configuration(first or load(overrides), OptionsStatus(overrides=overrides))
 
     def set_guest(self, records: OwnershipStore, uuid: str, colo_obstacle: str | None) -> None:
-        """Choose Remus or COLO mode for the guest `uuid`. Without --mode, it keeps the mode of its previous host.
+        """Choose the mode for the guest `uuid`. Without --mode, it keeps the mode of its previous host.
 
         `colo_obstacle`: why it cannot run in COLO mode, if so. --mode colo then raises UnsupportedGuestError, except
         that a guest that was protected before gets Remus mode, because this start may be a recovery. Call this once the
@@ -85,7 +87,7 @@ class Reloader:
         """
         with self._lock:
             self._colo_obstacle, record = colo_obstacle, records.load(uuid)
-            self._inherited = (records, uuid) if record.colo else None
+            self._inherited, self._end_inheritance = records.peer_mode(uuid), partial(records.set_peer_mode, uuid)
             wanted, status = self.current.options, self.current.status
             if wanted.mode == "colo" and colo_obstacle and record.term:
                 hint = "Set --mode remus for this guest."
@@ -93,7 +95,7 @@ class Reloader:
                 log.warning("%s", problem)
                 wanted, status = replace(wanted, mode="remus"), replace(status, problem=problem)
             self.current = _configuration(self._with_mode(wanted), status)
-            self._end_inheritance(wanted)
+            self._replace_inherited(wanted)
 
     @contextmanager
     def serving(self, engine: Reconfigurable) -> Iterator[None]:
@@ -136,7 +138,7 @@ class Reloader:
             _log_reload(old, self.current)
             logs.set_level(wanted.log_level)
             with suppress(StateError):  # the probe of the state directory reports that
-                self._end_inheritance(wanted)
+                self._replace_inherited(wanted)
             return self.current.status
 
     def on_hangup(self) -> None:
@@ -169,22 +171,18 @@ class Reloader:
             raise UnsupportedGuestError(self._colo_obstacle)
         if options.mode is not None or not self._inherited:
             return options
-        inherited = replace(options, mode="colo")
-        if obstacle := next((why for _, why in inherited.contradictions()), self._colo_obstacle):
-            log.warning(
-                "The guest was in COLO mode on its other host, but is protected in Remus mode here: %s", obstacle
-            )
+        inherited = replace(options, mode=self._inherited)
+        obstacle = self._colo_obstacle if self._inherited == "colo" else None
+        if obstacle := next((why for _, why in inherited.contradictions()), obstacle):
+            log.warning("The guest had --mode %s on its other host, but uses remus here: %s", self._inherited, obstacle)
             return options
-        log.info("The guest keeps COLO mode from its other host. To change that, use --mode remus.")
+        log.info("The guest keeps --mode %s from its other host. To change that, use --mode remus.", self._inherited)
         return inherited
 
-    def _end_inheritance(self, wanted: PrimaryOptions) -> None:
-        """If `wanted` sets --mode, remove the COLO mode that the guest had on its previous host from its ownership
-        record. Raises StateError.
-        """
+    def _replace_inherited(self, wanted: PrimaryOptions) -> None:
+        """Forget the mode that the guest had on its other host, if `wanted` sets --mode. Raises StateError."""
         if self._inherited and wanted.mode is not None:
-            records, uuid = self._inherited
-            records.update(uuid, lambda old: replace(old, colo=False))
+            self._end_inheritance()
             self._inherited = None
 
 

@@ -116,7 +116,7 @@ def stats_interval(options: PrimaryOptions) -> float:
 
 def _settings(options: PrimaryOptions, policy: PrimaryPolicy, network: messages.ClientNetwork) -> messages.Settings:
     network = replace(network, probe_address=options.probe_address)
-    return messages.Settings(policy.interval.ns, options.mode == "colo", network)
+    return messages.Settings(policy.interval.ns, options.mode == "colo", network, options.mode == "disks")
 
 
 class PrimaryService:

@@ -480,7 +480,7 @@ class ReplicaStatus(GuestStatus):
     replica_domid: int | None = None  # the paused domain whose memory is the replica; null if there is none
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
     copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` for a boot; null without a replica
-    disks_only: bool = False  # whether the primary has declined a replica of the memory, as with `--mode disks`
+    disks_only: bool = False  # whether the primary has `--mode disks`
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
     never_acked: bool = False  # whether this process has acknowledged no epoch of the guest, in any session
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null

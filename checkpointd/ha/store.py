@@ -46,6 +46,7 @@ MAX_U64: Final = (1 << 64) - 1  # terms and epochs are u64 on the wire
 RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file is damaged
 
 _SUFFIX: Final = ".json"
+_DISKS_ONLY: Final = ".disks-only"  # an empty file, because 0.3.0 could not read a record with a new field
 # The disk files that begin with a version. The others are valid only with one of these, and may begin with guest data.
 _VERSIONED: Final = (".journal", ".sessions", ".changes")
 _EMBEDDED: Final = "embedded"  # folder of the state directory, with one host's state for each namespace
@@ -166,6 +167,25 @@ class OwnershipStore:
                 "there, or make it writable."
             ) from error
         return new
+
+    def peer_mode(self, uuid: str) -> str | None:
+        """Return the --mode that a pair's guest had on its other host; None: the default. Raises StateError."""
+        record = self.load(uuid)
+        is_marked = record.arbiter is ArbiterKind.PAIR and os.path.exists(self.path(uuid).with_suffix(_DISKS_ONLY))
+        return "colo" if record.colo else "disks" if is_marked else None
+
+    def set_peer_mode(self, uuid: str, *, colo: bool = False, disks_only: bool = False) -> None:
+        """Durably store the mode of a guest on its other host. Raises StateError."""
+        marker = self.path(uuid).with_suffix(_DISKS_ONLY)
+
+        def change(record: Ownership) -> Ownership:  # update() then syncs the directory
+            if disks_only:
+                marker.touch()
+            elif marker.exists():
+                marker.unlink()
+            return record.with_peer_mode(colo=colo)
+
+        self.update(uuid, change)
 
     def check_versions(self, uuid: str) -> None:
         """Raise NewerStateError if a newer release has written any of the guest's files. They depend on each other, so

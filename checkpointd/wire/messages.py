@@ -212,6 +212,7 @@ class Hello:
     awaits_storage: bool = False  # as in PrimaryStatus, when this message is sent
     lossless: bool = False  # no --unsafe option lets output or disk writes bypass replication
     mirrors: bool = False  # the session may have disk epochs, and then replicates memory only after a MemoryRequest
+    disks_only: bool = False  # the primary has --mode disks
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
         return f"Hello({self.info.uuid}, session={self.session:#x}, term={self.term})"
@@ -364,6 +365,7 @@ class Settings:
     interval_ns: Positive
     colo: bool
     network: ClientNetwork
+    disks_only: bool = False
 
 
 @serializable

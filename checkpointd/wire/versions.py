@@ -47,6 +47,8 @@ SUPPORTED = VersionRange(17, 18)
 ADDED_KINDS = {"MEMORY_REQUEST": 18, "MEMORY_REPORT": 18}
 ADDED_FIELDS = [
     AddedField(18, "HELLO", ("mirrors",), assumed=False),
+    AddedField(18, "HELLO", ("disks_only",), assumed=False),
+    AddedField(18, "SETTINGS", ("disks_only",), assumed=False),
     AddedField(18, "HELLO_ACK", ("mirrors",), assumed=False),
     AddedField(18, "HELLO_ACK", ("has_memory",), assumed=True),
 ]

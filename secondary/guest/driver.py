@@ -361,8 +361,6 @@ class GuestDriver:
             case messages.SyncRequest() if has_live_session(self.machine):
                 self._send(self._host.syncs.request(self.uuid, message, self._clock()))
             case messages.MemoryRequest(attempt, wanted):
-                self._status_changed |= self._reporter.disks_only is wanted
-                self._reporter.disks_only = not wanted
                 is_new = wanted and attempt > self.machine.session.attempt
                 self._handle(ev.MemoryRequested(session, attempt, wanted, self._shortage() if is_new else None))
             case messages.ColoRequest(attempt):
@@ -428,10 +426,14 @@ class GuestDriver:
 
     def _on_settings(self, settings: messages.Settings) -> None:
         old, network = self._hello, settings.network
-        self._connections.hello = replace(old, interval_ns=settings.interval_ns, colo=settings.colo, network=network)
+        self._connections.hello = replace(
+            old, interval_ns=settings.interval_ns, colo=settings.colo, disks_only=settings.disks_only, network=network
+        )
         if network != old.network:
             self._network_monitor.follow(self._host.hypervisor.attachments(old.info), network)
-        if settings.colo != old.colo:  # on this thread, it follows the job that stores the mode of the HELLO
+        if (settings.colo, settings.disks_only) != (old.colo, old.disks_only):
+            self._status_changed = True
+            # On this thread, it follows the job that stores the mode of the HELLO.
             self._jobs.replica.submit(store_mode, self._host.records, self._hello)
         if not settings.colo and self._colo.machine.attempt is not None:
             self._reporter.in_colo_mode = False
@@ -726,7 +728,7 @@ class GuestDriver:
     def _start_session(self, step: ev.BeginSession) -> None:
         peer, hello = self._connections.start_session(step)
         self._reporter.name, self._reporter.address = hello.info.name, peer.address
-        self._reporter.in_colo_mode = self._reporter.disks_only = False
+        self._reporter.in_colo_mode = False
         self._cancel_digests()
         self._receiver.start_session(hello)
         self._network_monitor.follow(self._host.hypervisor.attachments(hello.info), hello.network)

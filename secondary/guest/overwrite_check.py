@@ -34,6 +34,7 @@ from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.stored_state import scan_journal
+from checkpointd.secondary.guest.record_writer import store_mode
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, SplitBrainError, StateError, VolumeError, VolumeReadError
 from checkpointd.wire.messages import Hello
@@ -131,7 +132,9 @@ class OverwriteCheck:
                         ChangeLog(self._records.host_dir, self._uuid, volume.disk).remove()
                 return record
 
-            self._records.update(self._uuid, admitted)
+            record = self._records.update(self._uuid, admitted)
+            if record.is_standby and hello.disks_only != (self._records.peer_mode(self._uuid) == "disks"):
+                store_mode(self._records, hello)
             for each in leaving:  # the session reuses the journal, which has their samples
                 disks.baselines.close_replica(each.disk, Path(each.path), each.evidence.extents)
             for volume in disks.opened.values():

@@ -55,9 +55,9 @@ class RecordWriter(OwnershipStore):
 
 
 def store_mode(records: OwnershipStore, hello: Hello) -> None:
-    """Store the mode in `hello`, Remus or COLO, so that the guest keeps it if it moves here. Errors are logged."""
+    """Store the mode in `hello`, so that the guest keeps it if it moves here. Errors are logged."""
     try:
-        records.update(hello.info.uuid, lambda record: record.with_peer_mode(colo=hello.colo))
+        records.set_peer_mode(hello.info.uuid, colo=hello.colo, disks_only=hello.disks_only)
     except StateError as error:
         log.error("%s: Cannot record the guest's mode. After a failover, give --mode. %s", hello.info.uuid, error)
 

@@ -49,7 +49,6 @@ class GuestReporter:
         self.since = time.time()  # s; of the current state
         self.acked_ns: int | None = None  # of the last epoch, by the driver's clock
         self.in_colo_mode = False  # the last session's primary has requested a secondary VM
-        self.disks_only = False  # its last MEMORY_REQUEST has declined a replica of the memory
         self._clock = clock
         self.alarm: Problem | None = None  # the last one
         self._machine = machine
@@ -125,7 +124,7 @@ class GuestReporter:
             last_heartbeat_age_ns=detector.message_age(now) if detector else None,
             stalls=detector.stalls if detector else 0,
             copy_to_promote=None if over or machine.session.replica_epoch is None else machine.session.copy,
-            disks_only=self.disks_only and not over,
+            disks_only=bool(hello and hello.disks_only) and not over,
             never_acked=self.acked_ns is None,
             promoted_copy=self._promoted_copy if state is SecondaryState.ACTIVE else None,
         )

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import NoSpaceError
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.primary.machine import yield_policy
@@ -93,6 +94,14 @@ def test_mode_changes_without_a_resync(pair: Pair) -> None:
         assert not secondary.replica(guest).difference
     assert engine.states[states:] == ["mirrored", "protected"] * 2
     assert engine.gate.disk_bytes == sent
+
+
+def test_standby_stores_the_mode_for_the_reverse_direction(pair: Pair) -> None:
+    guest, _, engine = mirrored(pair, mode="disks")
+    records = OwnershipStore(engine.options.state_dir, "secondary")
+    assert records.peer_mode(guest.info.uuid) == "disks"
+    engine.reload(mode="remus")
+    until(lambda: records.peer_mode(guest.info.uuid) is None, "the new mode")
 
 
 def test_stalled_pages_give_up_only_the_memory(pair: Pair) -> None:

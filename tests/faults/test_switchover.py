@@ -58,7 +58,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             other_directory = ("--state-dir", str(tmp_path / "unused")) if turn == 1 else ()
             output = source.run("switchover", NAME, "--to", "localhost", *other_directory)
             assert primary.wait() == 0
-            assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)  # the log is complete only at exit
+            assert ("keeps --mode colo" in primary.log.read_text()) == (turn == 3)  # the log is complete only at exit
             assert "(paused for " in output
             assert f"checkpointd primary {NAME} --secondary " in output
             if turn == 1:

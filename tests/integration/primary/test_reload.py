@@ -87,7 +87,7 @@ def test_changes_in_both_directions_keep_the_guest_protected_and_its_replica_exa
     for mode in ("colo", "remus") * 3:  # also while the secondary VM is being created or removed
         engine.reload(mode=mode)
     assert int(client.incr("n").value) == 7
-    assert engine.states == ["syncing", "protected"]
+    assert engine.states[engine.states.index("protected") :] == ["protected"]
     assert not secondary.replica(guest).difference
 
 

@@ -98,13 +98,14 @@ def test_sighup_between_two_engines_reaches_the_next_one_and_logs_no_secret(
     assert "hunter2" not in caplog.text + str(configuration.status)
 
 
-def test_mode_of_other_host_survives_reloads_until_one_sets_the_mode(file: Path) -> None:
+@pytest.mark.parametrize("mode", ["colo", "disks"])
+def test_mode_of_other_host_survives_reloads_until_one_sets_the_mode(file: Path, mode: str) -> None:
     reloader, records = started(file), OwnershipStore(file.parent)
-    records.update(UUID, lambda old: replace(old, colo=True))
+    records.set_peer_mode(UUID, colo=mode == "colo", disks_only=mode == "disks")
     reloader.set_guest(records, UUID, None)
     reloader.check({"mode": "remus"})
     modes = [reloader.reload(each).in_effect.get("mode") for each in ({}, {"mode": "remus"}, {})]
-    assert (modes, records.load(UUID).colo) == (["colo", "remus", None], False)
+    assert (modes, records.peer_mode(UUID)) == ([mode, "remus", None], None)
 
 
 def test_colo_mode_that_the_guest_cannot_use_prevents_only_its_first_protection(file: Path) -> None:

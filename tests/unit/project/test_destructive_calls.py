@@ -106,7 +106,7 @@ REVIEWED = {
         "ha.handovers": "put_volatile unlink",
         "ha.permits": "put_volatile unlink",
         "secondary.replica.spill": "ftruncate pwrite",
-        "ha.store": "O_RDWR O_RDWR ftruncate put pwrite unlink unlink",
+        "ha.store": "O_RDWR O_RDWR ftruncate put pwrite unlink unlink unlink",
         "hypervisor.xen.restart": "put remove",
         "hypervisor.embedded.boot": "truncate",
         "hypervisor.embedded.domain_dir": "O_RDWR rename rename rename write_bytes write_bytes" + 4 * " unlink",
