@@ -114,11 +114,21 @@ class Checkpointer:
         self.sync.start_memory(self._domain.info.ram_pages, peer_empty=peer_empty)
 
     def end_memory_sync(self, *, for_good: bool) -> None:
-        """Stop the sync of the memory. `for_good`: no other follows soon."""
+        """Stop the sync of the memory. `for_good`: no other follows soon, so also disable the dirty log, and free the
+        buffers. Raises HypervisorError.
+        """
         self._memory.known = None
         self.sync.start_memory(0, peer_empty=False)
         if for_good:
             self.sync.complete()
+        if for_good and self._dirty_log_enabled:
+            try:
+                self._memory.release()
+                self._domain.disable_dirty_log()
+            except HypervisorError:
+                if self._domain.ended() is None:
+                    raise
+            self._dirty_log_enabled = False
 
     def set_replica_digests(self, known: ReplicaDigests) -> None:
         """Let the full sync skip the pages that the secondary already has."""

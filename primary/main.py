@@ -363,7 +363,9 @@ def _protect(
         endpoint.host, endpoint.control_port, endpoint.key.decode(), endpoint.bulk_port, endpoint.fallbacks
     )
     with ExitStack() as stack:
-        domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
+        domain: Domain = hypervisor.attach(
+            info.domid, output_limit=options.output_buffer, memory=options.mode != "disks"
+        )
         stack.callback(domain.close)
         before = record.load()
         replicated = before.replicated  # an earlier engine did not shut down cleanly
@@ -422,7 +424,8 @@ def _protect(
             # A new secondary has received nothing. It has no record of the guest, and would object to the next boot.
             with suppress(StateError):
                 record.store.update(info.uuid, lambda old: replace(old, peer=before.peer))
-        if isinstance(status.decision, SwitchedOver | FailedOver) and not stop.requested:
+        reuses_memory = reloader.current.options.mode != "disks"
+        if isinstance(status.decision, SwitchedOver | FailedOver) and reuses_memory and not stop.requested:
             retain_memory(options.run_dir, domain.info, lambda: stop.requested)
         if isinstance(status.decision, SwitchedOver):
             _destroy_obsolete(hypervisor, domain)

@@ -58,7 +58,7 @@ from checkpointd.primary.sync_driver import SyncDriver
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.errors import CheckpointdError, NativeError, OwnershipError, StateError
+from checkpointd.util.errors import CheckpointdError, NativeError, OwnershipError, StateError, UnsupportedGuestError
 from checkpointd.util.event_queue import EventQueue
 from checkpointd.util.fitness import OK, Condition
 from checkpointd.util.jobs import JobQueue
@@ -240,6 +240,7 @@ class PrimaryService:
             cache_pages=sizing.sizes.cache,
             most=sizing.most,
             unlogged=domain.unlogged,
+            prefault=options.mode != "disks",
             clock=clock,
         )
         self._buffers = BufferDriver(self._machine, self._run_machine, self._memory, sizing, options.run_dir, clock)
@@ -315,7 +316,11 @@ class PrimaryService:
         self._events.put(e.StopRequested(resize=True))
 
     def check_options(self, options: PrimaryOptions) -> None:
-        """Raise UsageError if these options lengthen --heartbeat so much that the secondary could time out."""
+        """Raise UsageError if these options lengthen --heartbeat so much that the secondary could time out, and
+        UnsupportedGuestError if they would replicate memory that cannot be replicated.
+        """
+        if (problem := self._domain.memory_problem) and options.mode != "disks":
+            raise UnsupportedGuestError(f"{self._domain.info.name} needs --mode disks. {problem}")
         if options.heartbeat > self._accepted.heartbeat:
             check_heartbeat(options.heartbeat, ack.peer_timeout_ns if (ack := self._peer.hello_ack) else 0)
 

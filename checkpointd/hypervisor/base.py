@@ -295,6 +295,17 @@ class Domain(Protocol):
         """Enable the dirty log, with all pages clean. No earlier log is trusted, so the caller must send every page."""
         ...
 
+    def disable_dirty_log(self) -> None:
+        """Stop tracking the guest's memory, which slows the guest. Unmap all of it first. Raises HypervisorError."""
+        ...
+
+    @property
+    def memory_problem(self) -> Problem | None:
+        """Why the guest's memory cannot be replicated, or None. Never changes. Such a guest must not be suspended, and
+        has no dirty log.
+        """
+        ...
+
     def ended(self) -> EndReason | None:
         """Return why the guest has terminated, or None if it is running, suspended or paused."""
         ...
@@ -501,9 +512,9 @@ class Hypervisor(Protocol):
         """Report whether the backend is known to work on this host's hypervisor release. May run a self-test."""
         ...
 
-    def inspect(self, info: DomainInfo, interval_ns: int) -> DomainFacts:
+    def inspect(self, info: DomainInfo, interval_ns: int, *, memory: bool = True) -> DomainFacts:
         """Check whether a guest can be protected, without affecting it. `interval_ns`: the longest time between two
-        epochs. Raises HypervisorError.
+        epochs. `memory`: as for attach(). Raises HypervisorError.
         """
         ...
 
@@ -511,12 +522,15 @@ class Hypervisor(Protocol):
         """Return why a guest, as described by find() on any host, cannot use COLO; None if it can. Performs no I/O."""
         ...
 
-    def attach(self, domid: int, *, output_limit: int | None = None) -> Domain:
+    def attach(self, domid: int, *, output_limit: int | None = None, memory: bool = True) -> Domain:
         """Attach this process to a guest as its engine. Raises NoSuchDomainError, DomainBusyError (another engine is
         attached), HypervisorError.
 
         `output_limit`: size of the output buffer in bytes. With None, this engine neither buffers output nor replicates
         disks, but the requirements for the guest's disks are the same. The embedded backend ignores it.
+
+        `memory`: the guest's memory has to be replicated. Without it, as in --mode disks, a guest with replicated disks
+        is accepted even if it has a Domain.memory_problem.
         """
         ...
 
@@ -576,20 +590,29 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
+    def redefine(self, old: DomainInfo, edit: Edit, *, memory: bool = True) -> Definition:
         """Return the definition of a guest after `edit`, for boot(). Changes nothing. Raises a CheckpointdError if the
         edit is invalid, needs what this host does not have, or would leave the guest impossible to protect.
+        `memory`: as for attach().
         """
         ...
 
     def plan_conversion(
-        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool, named: str = ""
+        self,
+        info: DomainInfo,
+        cpus: Sequence[CpuPolicy],
+        *,
+        restart: bool,
+        virtio: bool,
+        named: str = "",
+        memory: bool = True,
     ) -> Conversion:
         """Return the changes that `protect --restart` would make to a guest. Raises a CheckpointdError if it cannot.
 
         `info`: from with_requirements(). `cpus`: the CPU policies of the other hosts. `restart`: the running domain
         cannot be protected as it is. `virtio`: also convert it to a virtio guest. `named`: the path of a
         configuration file whose differences from the running guest the operator wants; any others are refused.
+        `memory`: as for attach(); without it, the guest keeps its type and its CPU features.
         """
         ...
 

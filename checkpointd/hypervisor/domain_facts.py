@@ -41,3 +41,4 @@ class DomainFacts:
     eligibility: tuple[CheckResult, ...]  # whether a guest of this type can be protected at all
     resources: tuple[CheckResult, ...]  # of its drivers, dirty log, devices and memory
     write_log: int = 0  # bytes of this host's memory that the replication of its disks will take
+    memory_problem: Problem | None = None  # why only its disks can be replicated, as in Domain

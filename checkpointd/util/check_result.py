@@ -58,6 +58,14 @@ def failed(name: str, error: CheckpointdError) -> CheckResult:
     return refused(name, problem_of(error).code, str(error), "", type(error))
 
 
+def without_memory(result: CheckResult) -> CheckResult:
+    """Return the result of a check that only the memory's replication needs, as it applies to a mirrored guest."""
+    if result.verdict not in (Verdict.REFUSED, Verdict.UNKNOWN):
+        return result
+    hint = f"In --mode disks this only prevents a live move. {result.hint}"
+    return warning(result.name, result.code, result.message, hint)
+
+
 def first_refusal(results: Iterable[CheckResult]) -> Problem | None:
     refusals = (each for each in results if each.verdict is Verdict.REFUSED)
     return next((Problem(each.code, each.message, each.hint) for each in refusals), None)

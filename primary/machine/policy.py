@@ -154,6 +154,7 @@ def primary_policy(options: PrimaryOptions, domain: Domain, sizes: Sizes) -> Pri
         max_throttle=options.max_throttle,
         disks=domain.disks is not None,
         replicates_memory=options.mode != "disks",
+        memory_problem=domain.memory_problem,
         buffers_output=domain.output.table is not None,
         lossless_failover=not (options.unsafe_output or options.unsafe_disk),
         hold_down_ns=options.hold_down,

@@ -81,13 +81,14 @@ class MemoryCapture:
         most: Sizes | None = None,
         sealed: bool = True,
         unlogged: Container[int] = (),
+        prefault: bool = True,
         clock: Clock = MONOTONIC,
     ) -> None:
         """Allocate the arenas and the caches. `table` is the address of the backend's native function table.
 
         `audit_pages`: the pages to audit per second. `cache_pages`: the size of the delta cache; 0: there is none.
         `most`: the largest sizes that resize() may set. `sealed`: compute each frame's digest when it is staged.
-        `unlogged`: the pfns whose changes the dirty log misses.
+        `unlogged`: the pfns whose changes the dirty log misses. Without `prefault`, arenas take memory only when used.
         """
         self._clock = clock
         self._table = table
@@ -99,7 +100,8 @@ class MemoryCapture:
         most = most or Sizes(arena_pages, cache_pages)
         self._arena_pages = arena_pages  # of the next part
         self.arenas = [
-            native.Arena(arena_pages, nr_pfns, audit_pages=MAX_AUDIT_PAGES, max_pages=most.arena) for _ in range(arenas)
+            native.Arena(arena_pages if prefault else 1, nr_pfns, audit_pages=MAX_AUDIT_PAGES, max_pages=most.arena)
+            for _ in range(arenas)
         ]
         self._cache = native.PageCache(cache_pages, nr_pfns, max_pages=most.cache) if cache_pages else None
         self.working_set = WorkingSet(nr_pfns, clock())
@@ -245,6 +247,16 @@ class MemoryCapture:
         if self._cache:
             self._cache.resize(sizes.cache)
         return sum(arena.capacity for arena in self.arenas) + sizes.cache
+
+    def release(self) -> None:
+        """Unmap the guest, and free the memory of the arenas and the delta cache until they are used again. No part in
+        flight may have pages. Raises HypervisorError.
+        """
+        for buffer in (*self.arenas, *filter(None, [self._cache])):
+            pages = buffer.capacity
+            buffer.resize(1)
+            buffer.resize(pages)
+        self.mappings.invalidate_all()
 
     def part(self, index: int) -> Sequence[Frame]:
         """Return the frames of the part that is staged in arena `index`."""

@@ -112,7 +112,7 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
     try:
         domid, uuid = locate_guest(hypervisor, options)
         info = hypervisor.with_requirements(hypervisor.find(domid=domid, uuid=uuid))
-        domain = hypervisor.inspect(info, options.interval or BASE_INTERVAL)
+        domain = hypervisor.inspect(info, options.interval or BASE_INTERVAL, memory=options.mode != "disks")
     except CheckpointdError as error:
         return error
     if domain.engine is None or not domain.engine.alive:

@@ -223,6 +223,8 @@ class EmbeddedDomain:
     open. Calls must be serialised. Only the epoch loop may use the C functions in `table`.
     """
 
+    memory_problem: Problem | None = None  # the memory of every embedded guest can be replicated
+
     def __init__(self, info: DomainInfo) -> None:
         """Attach to the guest. Raises DomainBusyError, HostLostError or HypervisorError."""
         self._lock = threading.Lock()  # one request at a time on the connection
@@ -334,6 +336,9 @@ class EmbeddedDomain:
     def enable_dirty_log(self) -> None:
         """Enable the dirty log. Raises HypervisorError if it is already enabled, as the Xen backend does."""
         self._call({"op": "enable-log"})
+
+    def disable_dirty_log(self) -> None:
+        self._call({"op": "disable-log"})
 
     def ended(self) -> EndReason | None:
         if self._ended is None and self._client is not None:

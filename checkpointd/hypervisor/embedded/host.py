@@ -310,6 +310,9 @@ class GuestHost:
             case "enable-log":
                 self._require_engine(connection)
                 check(lib.host_enable_log(self._pointer), "The dirty log is already enabled")
+            case "disable-log":
+                self._require_engine(connection)
+                lib.host_disable_log(self._pointer)
             case "feed":
                 self._require_engine(connection)
                 (feed,) = descriptors

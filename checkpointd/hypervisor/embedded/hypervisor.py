@@ -274,7 +274,7 @@ class EmbeddedHypervisor:
         """Return True: every embedded domain is a runnable guest, because incoming copies are not domains."""
         return True
 
-    def attach(self, domid: int, *, output_limit: int | None = None) -> EmbeddedDomain:
+    def attach(self, domid: int, *, output_limit: int | None = None, memory: bool = True) -> EmbeddedDomain:
         """Attach to a guest as its engine. `output_limit` is ignored: the guest's own process buffers its output."""
         return EmbeddedDomain(self.find(domid=domid))
 
@@ -342,11 +342,18 @@ class EmbeddedHypervisor:
     def shut_down(self, info: DomainInfo) -> None:
         toolstack.shut_down(info)
 
-    def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
+    def redefine(self, old: DomainInfo, edit: Edit, *, memory: bool = True) -> Definition:
         return definition.redefine(old, edit, self.namespace)
 
     def plan_conversion(
-        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool, named: str = ""
+        self,
+        info: DomainInfo,
+        cpus: Sequence[CpuPolicy],
+        *,
+        restart: bool,
+        virtio: bool,
+        named: str = "",
+        memory: bool = True,
     ) -> Conversion:
         if restart or virtio or named:
             raise UsageError(f"{info.name} is an embedded guest, and only a Xen guest can be converted.")
@@ -418,7 +425,7 @@ class EmbeddedHypervisor:
     def check_release(self) -> CheckResult:
         return ok("hypervisor", "Embedded: guests are processes on this host.")
 
-    def inspect(self, info: DomainInfo, interval_ns: int) -> DomainFacts:
+    def inspect(self, info: DomainInfo, interval_ns: int, *, memory: bool = True) -> DomainFacts:
         view = toolstack.query(info)
         return DomainFacts(
             info,

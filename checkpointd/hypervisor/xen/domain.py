@@ -26,6 +26,7 @@ from checkpointd.hypervisor.xen.devices.attached import (
     Device,
     device_changes,
     devices_of,
+    grant_problems,
     require_supported,
     unbufferable,
 )
@@ -34,7 +35,7 @@ from checkpointd.hypervisor.xen.devices.vifs import GuestNetwork, obstacles_for
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
-from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M, ahci_problem
+from checkpointd.hypervisor.xen.toolstack.eligibility import MODE_DISKS, SMALLER_P2M, ahci_problem
 from checkpointd.util.errors import BUG_HINT, HypervisorError, UnsupportedGuestError
 from checkpointd.util.fitness import OK, Evidence
 from checkpointd.util.problem import Problem
@@ -95,14 +96,18 @@ class XenDomain:
         output_limit: int | None = None,
         late: float = 0.0,
         devices: tuple[Device, ...] | None = None,
+        memory: bool = True,
+        memory_problem: Problem | None = None,
     ) -> None:
         """Attach to the guest as its engine, and take ownership of `lock`. Raises HypervisorError after undoing all
         steps.
 
         `output_limit`: bytes of output to buffer; None: neither buffer output nor replicate disks. `late`: seconds
         during which the guest may still act on a dead engine's suspend request; this engine then resumes it. `devices`:
-        the guest's devices when `info` was read; None: read them now.
+        the guest's devices when `info` was read; None: read them now. `memory`: as for Hypervisor.attach().
+        `memory_problem`: one that the guest's configuration shows.
         """
+        self.memory_problem = memory_problem
         self._info = info
         self._libs = libs
         self._run_dir = run_dir
@@ -141,20 +146,27 @@ class XenDomain:
         try:
             config = json.loads(str(info.config.get("xl", "{}")))
             self._is_hvm = config.get("c_info", {}).get("type") == "hvm"
-            self._light = LightEpochs() if virtio_config.is_virtio(config) else None
+            self._light = LightEpochs() if virtio_config.is_virtio(config) and not memory_problem else None
             # The pid of its QEMU; 0: none. A PVH guest has one for some backends, and can be protected without it.
             pid = device_model.pid_of(self._store, info.domid)
             self._device_model = 0 if pid and is_exiting(pid) else pid
             self._devices = devices_of(self._store, info.domid) if devices is None else devices
             # Why vifs cannot be buffered; None: no buffering was requested.
             self._obstacles = None if output_limit is None else obstacles_for(info.domid, self._devices)
-            self.unsafe = require_supported(self._devices, allow, self._obstacles)
-            self._attach()
+            if not memory and (problem := memory_problem or next(iter(grant_problems(self._devices)), None)):
+                self.memory_problem = problem
+            self.unsafe = self._require_supported(self._devices)
+            self._attach(memory=memory)
         except BaseException:
             self.close()
             raise
 
-    def _attach(self) -> None:
+    def _require_supported(self, devices: tuple[Device, ...]) -> list[Problem]:
+        if self.memory_problem:  # there is no dirty log to bypass
+            devices = tuple(replace(device, persistent_grants=False) for device in devices)
+        return require_supported(devices, self._allow, self._obstacles)
+
+    def _attach(self, *, memory: bool) -> None:
         domid = self._info.domid
         if problem := self._info.p2m_problem:
             raise UnsupportedGuestError(f"Cannot protect domain {domid} ({self._info.name}): {problem}. {SMALLER_P2M}")
@@ -166,16 +178,21 @@ class XenDomain:
             if device.backend:
                 self._store.watch(f"{device.backend}/feature-persistent", "devices")
         domain = ffi.new("struct xen_domain **")
-        rc = lib.xen_domain_new(self._libs, domid, self._info.max_pfns, EMULATORS, domain)
+        rc = lib.xen_domain_new(self._libs, domid, 0 if self.memory_problem else self._info.max_pfns, EMULATORS, domain)
         check(rc, f"Cannot attach to domain {domid}")
         self._domain = domain[0]
         now = int(lib.xen_domain_nr_pfns(self._domain))
-        if now != self._info.nr_pfns:
+        if now != self._info.nr_pfns and not self.memory_problem:
             raise HypervisorError(
                 f"The memory map of domain {domid} changed from {self._info.nr_pfns} to {now} pages while attaching. "
                 "The domain is still being created, or has just grown. Try again."
             )
-        self._refuse_unsavable()
+        self.memory_problem = self.memory_problem or self._check_device_model()
+        if (problem := self.memory_problem) and (memory or not self._info.disks):
+            # A guest without PV drivers may only be booting, so a later attempt can succeed.
+            error = HypervisorError if problem.code == "unsupported-settings" else UnsupportedGuestError
+            hint = MODE_DISKS if memory else "--mode disks needs a replicated disk."
+            raise error(f"Cannot protect domain {domid} ({self._info.name}). {problem} {hint}")
         if self._is_hvm:
             correct_acpi_ports(self._libs, domid)
         if self._light is not None:
@@ -188,10 +205,8 @@ class XenDomain:
         if self._late:  # the guest may have just suspended, and the first checkpoint is not due yet
             check(lib.xen_resume_own(self._domain), f"Cannot resume domain {domid}")
         self._supervisor.start()
-        server = ffi.new("uint16_t *")
-        check(lib.xen_p2m_init(self._domain, False, server), f"Cannot create an ioreq server for domain {domid}")
-        self._write_state(ioreq_server=int(server[0]))
-        check(lib.xen_p2m_watch(self._domain), f"Cannot monitor the memory map of domain {domid}")
+        if memory:
+            self._track_memory()
         if self._output_limit is not None:
             self._buffer_output(self._output_limit, unbufferable(self._devices, self._obstacles or {}))
             if self._info.disks:
@@ -199,28 +214,34 @@ class XenDomain:
                 lib.xen_domain_watch_writes(self._domain, ffi.cast("uint64_t *", self._disks.write_log.waiting_address))
         self._monitor.start()
 
-    def _refuse_unsavable(self) -> None:
-        """Refuse an HVM guest if its device model has a device that cannot be saved (QEMU would crash trying), or if it
-        uses an emulated AHCI disk (QEMU's writes to the command list bypass the dirty log).
+    def _track_memory(self) -> None:
+        """Start to monitor the guest's memory map, and to log QEMU's writes to its memory. Both slow the guest."""
+        domid, server = self._info.domid, ffi.new("uint16_t *")
+        if not self._status_of(self._attached()).suspended:  # otherwise the suspend has enabled it, and awaits replies
+            check(lib.xen_emulator_start_log(self._domain), f"Cannot enable the log of the QEMU of domain {domid}")
+        check(lib.xen_p2m_init(self._domain, False, server), f"Cannot create an ioreq server for domain {domid}")
+        self._write_state(ioreq_server=int(server[0]))
+        check(lib.xen_p2m_watch(self._domain), f"Cannot monitor the memory map of domain {domid}")
+
+    def _check_device_model(self) -> Problem | None:
+        """Return a problem if an HVM guest's device model has a device that cannot be saved (QEMU would crash trying),
+        or if it uses an emulated AHCI disk (QEMU's writes to the command list bypass the dirty log).
         """
         domid = self._info.domid
         answer = ffi.new("char[]", QMP_REPLY_MAX)
         rc = lib.xen_emulator_query(self._domain, b"query-migrate", answer, QMP_REPLY_MAX)
         if not check(rc, f"Cannot query the device model of domain {domid} for migration blockers"):
-            return
+            return None
         try:
             reasons = "; ".join(json.loads(ffi.string(answer))["return"].get("blocked-reasons", ()))
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             raise HypervisorError(f"The QEMU of domain {domid} sent an invalid reply. Restart the guest.") from None
         if reasons:
-            raise UnsupportedGuestError(
-                f"Cannot protect domain {domid} ({self._info.name}): its device model cannot save the state of "
-                f"some devices ({reasons}). Recreate the guest without these devices."
-            )
+            message = f"The guest's device model cannot save the state of some devices ({reasons})."
+            return Problem("devices-unsupported", message, "Recreate the guest without these devices.")
         build = json.loads(str(self._info.config["xl"])).get("b_info", {})
         uses_disk = check(lib.xen_can_self_suspend(self._libs, domid), f"Cannot query domain {domid}") == 0
-        if uses_disk and (problem := ahci_problem(build)):
-            raise HypervisorError(f"Cannot protect domain {domid} ({self._info.name}). {problem}")
+        return ahci_problem(build) if uses_disk else None
 
     def _buffer_output(self, limit: int, unbuffered: list[Device]) -> None:
         """Buffer up to `limit` bytes of output on the guest's vifs, except those in `unbuffered`."""
@@ -283,6 +304,9 @@ class XenDomain:
 
     def enable_dirty_log(self) -> None:
         """Enable the guest's dirty log. Raises HypervisorError if it is already in use, as by a save or a migration."""
+        assert self.memory_problem is None, "the policy requests no memory"
+        if self._state.ioreq_server is None:
+            self._track_memory()
         rc = lib.xen_log_start(self._attached())
         if rc == -errno.EINVAL:
             raise HypervisorError(
@@ -291,6 +315,14 @@ class XenDomain:
             )
         check(rc, f"Cannot enable the dirty log of domain {self._info.domid}")
         self._log_on = True
+
+    def disable_dirty_log(self) -> None:
+        """Disable the dirty log, and remove the ioreq server. QEMU's own log stays enabled (csrc/emulator.h)."""
+        domid = self._info.domid
+        check(lib.xen_log_stop(self._attached()), f"Cannot disable the dirty log of domain {domid}")
+        self._log_on = False
+        check(self._end_p2m(self._domain), f"Cannot remove the ioreq server of domain {domid}")
+        self._write_state(ioreq_server=None)
 
     @property
     def problem(self) -> Problem | None:
@@ -519,7 +551,7 @@ class XenDomain:
             if self._network is not None:
                 self._network.follow(devices)
                 bypasses = self._network.output.check_bypasses()
-            accepted = require_supported(devices, self._allow, self._obstacles)
+            accepted = self._require_supported(devices)
         except HypervisorError as error:
             return Problem("devices-unsupported", str(error))
         risks = [

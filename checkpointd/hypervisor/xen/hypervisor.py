@@ -42,6 +42,7 @@ from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.drill.copy import XenDrills
 from checkpointd.hypervisor.xen.drill.state import CopyState
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
+from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.disks import IncomingDisks
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.memory import RetainedFrames
@@ -168,13 +169,14 @@ class XenHypervisor:
         loaded = sorted(path.name for path in libraries.loaded())
         return preflight.check_release(self._version, loaded, failure, self._allow)
 
-    def inspect(self, info: DomainInfo, interval_ns: int) -> DomainFacts:
-        return preflight.evaluate(preflight.gather(self._libs, info, self._run_dir), self._allow, interval_ns)
+    def inspect(self, info: DomainInfo, interval_ns: int, *, memory: bool = True) -> DomainFacts:
+        facts = preflight.gather(self._libs, info, self._run_dir)
+        return preflight.evaluate(facts, self._allow, interval_ns, memory=memory)
 
     def check_colo(self, info: DomainInfo) -> Problem | None:
         return colo_problem(str(info.config["xl"]))
 
-    def attach(self, domid: int, *, output_limit: int | None = None) -> XenDomain:
+    def attach(self, domid: int, *, output_limit: int | None = None, memory: bool = True) -> XenDomain:
         if domid == 0:
             raise HypervisorError("Cannot protect dom0. Specify a guest domain.")
         lock = engine_state.DomainLock(self._run_dir, domid)
@@ -186,7 +188,7 @@ class XenHypervisor:
                 raise HypervisorError(
                     f"Domain {domid} ({info.name}) is still being migrated to this host. Try again when it is running."
                 )
-            self._refuse(info, late=bool(late))
+            memory_problem = self._check_guest(info, late=bool(late), memory=memory)
             self._require_evidence()
             return XenDomain(
                 self.with_requirements(info),
@@ -197,6 +199,8 @@ class XenHypervisor:
                 output_limit=output_limit,
                 late=late,
                 devices=devices,
+                memory=memory,
+                memory_problem=memory_problem,
             )
         except BaseException:
             lock.close()
@@ -313,10 +317,10 @@ class XenHypervisor:
             sizes = {path: info.disks[disk] for path, disk in virtio.disk_devices(info).items() if disk in info.disks}
             virtio.set_disk_sizes(_monitor_of(info), sizes)
 
-    def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
+    def redefine(self, old: DomainInfo, edit: Edit, *, memory: bool = True) -> Definition:
         if edit.xl_config is None:
             raise UsageError(f"{old.name} is a Xen guest. Edit its xl configuration, and pass that file.")
-        new = config_file.redefine(old, edit.xl_config, self._allow.lists)
+        new = config_file.redefine(old, edit.xl_config, self._allow.lists, memory=memory)
         # The running domain itself occupies its interface names and its display's port.
         own = {each.name for each in requirements.requirements_of(old.restore_config) if each.exclusive}
         if absent := [name for name in requirements.missing(new.info.restore_config) if name not in own]:
@@ -324,9 +328,17 @@ class XenHypervisor:
         return new
 
     def plan_conversion(
-        self, info: DomainInfo, cpus: Sequence[CpuPolicy], *, restart: bool, virtio: bool, named: str = ""
+        self,
+        info: DomainInfo,
+        cpus: Sequence[CpuPolicy],
+        *,
+        restart: bool,
+        virtio: bool,
+        named: str = "",
+        memory: bool = True,
     ) -> Conversion:
-        return restarts.plan(self, info, cpus, self._allow.lists, restart=restart, virtio=virtio, named=named)
+        allowed = self._allow.lists
+        return restarts.plan(self, info, cpus, allowed, restart=restart, virtio=virtio, named=named, memory=memory)
 
     def convert(self, info: DomainInfo, planned: Conversion, timeout: float, probe: Callable[[], bool] | None) -> str:
         def interfaces(domid: int) -> list[str]:
@@ -397,7 +409,8 @@ class XenHypervisor:
                 f"is a leftover, run `xl destroy {other.domid}`."
             )
         self._last.ended(info.uuid, EndReason.REBOOT)  # UNKNOWN until the domain exists, also to the next agent
-        lifecycle.create(with_name(str(info.config["xl"]), info.name.removesuffix(migration_detect.INCOMING)))
+        config = with_name(str(info.config["xl"]), info.name.removesuffix(migration_detect.INCOMING))
+        garp.announce(domains, lifecycle.create(config))
 
     def free_memory(self) -> int:
         return min(available_memory() // inspection.mapping_cost() * PAGE_SIZE, inspection.free_memory())
@@ -482,6 +495,8 @@ class XenHypervisor:
             raise HypervisorError(f"dom0 has too little memory to map domain {info.domid}. Raise its dom0_mem.")
         if problem := info.p2m_problem:
             raise HypervisorError(str(problem))
+        if not any(each.domain == info.domid and each.flags & lib.XEN_STATE_HVM for each in each_domain(self._libs)):
+            raise HypervisorError(f"Domain {info.domid} is gone, or is a PV guest, whose memory no replica can reuse.")
         return RetainedFrames(self._xl_domains(), info.domid, info.nr_pfns, cancelled)
 
     def restorer(self, failover_log: FailoverLog) -> XenRestorer:
@@ -547,6 +562,8 @@ class XenHypervisor:
         volumes = disk_config.measure_all(info.uuid, known.text)
         if volumes:
             config[disk_config.VOLUMES] = disk_config.render(volumes)
+        if known.kind == "pv":  # Xen only repeats what the guest's kernel has stated, which is nothing while it boots
+            info = replace(info, nr_pfns=max(info.ram_pages, known.max_pages))
         return replace(info, config=config, disks={disk: volume.size for disk, volume in volumes.items()})
 
     def _clean_up(self, domid: int) -> float:
@@ -570,22 +587,22 @@ class XenHypervisor:
         finally:
             ops.close()
 
-    def _refuse(self, info: DomainInfo, *, late: bool) -> None:
+    def _check_guest(self, info: DomainInfo, *, late: bool, memory: bool) -> Problem | None:
         """Raise UnsupportedGuestError if the guest can never be protected (docs/design/xen.md), and HypervisorError if
         it cannot be protected now. With `late`, a suspended guest is accepted, because a dead engine may have suspended
-        it.
+        it. Without `memory`, return a problem that only excludes the replication of the memory, instead of raising it.
         """
         prefix = f"Cannot protect domain {info.domid} ({info.name})."
-        for problem in eligibility.problems(xl.XlConfig.of(str(info.config["xl"]))):
-            raise UnsupportedGuestError(f"{prefix} {problem}")
+        build = xl.XlConfig.of(str(info.config["xl"]))
+        eligibility.require_supported(build, f"{prefix} ", memory=memory)
+        problems = eligibility.memory_problems(build)
         with closing(Xenstore(self._libs)) as store:
             if hotplug := virtio.check_hotplug(info, device_model.pid_of(store, info.domid)):
                 raise UnsupportedGuestError(f"{prefix} {hotplug}")
         if inspection.inspect_domain(info.domid, engine_attached=True).pod_pages:
-            raise HypervisorError(
-                f"{prefix} Part of its memory is populated on demand, and reading that memory would populate it. "
-                "Set memory equal to maxmem, or wait until the balloon driver has reached its target."
-            )
+            problems.append(eligibility.POPULATED_ON_DEMAND)
+            if memory:
+                raise HypervisorError(f"{prefix} {problems[-1]} {eligibility.MODE_DISKS}")
         if saver := migration_detect.helper_of(info.domid):
             raise HypervisorError(f"{prefix} It is being saved or migrated (process {saver}). Try again afterwards.")
         if self._is_suspended(info.domid) and not late:
@@ -593,6 +610,7 @@ class XenHypervisor:
                 f"{prefix} It was suspended by another program: a save or migration is running, or was interrupted. "
                 f"If none is running, resume the guest with `checkpointd recover --domid {info.domid} --force`."
             )
+        return next(iter(problems), None)
 
     def _has_no_configuration(self, domid: int) -> bool:
         """Return whether `xl list -l` will never list the domain again, because it is HVM and its QEMU has exited. xl

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,20 +17,31 @@ from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.core.versions import XenVersion
 from checkpointd.hypervisor.xen.devices import device_model, virtio
-from checkpointd.hypervisor.xen.devices.attached import DISK, NETWORK, PASSTHROUGH, Device, check_devices, devices_of
+from checkpointd.hypervisor.xen.devices.attached import (
+    DISK,
+    NETWORK,
+    PASSTHROUGH,
+    Device,
+    check_devices,
+    devices_of,
+    grant_problems,
+)
 from checkpointd.hypervisor.xen.devices.vifs import obstacles_for, policers_for
 from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack import autostart, xl
 from checkpointd.hypervisor.xen.toolstack.eligibility import (
     CHECK_NAMES,
+    MODE_DISKS,
+    POPULATED_ON_DEMAND,
     SMALLER_P2M,
     BuildInfo,
     ahci_problem,
+    memory_problems,
     outdated_driver,
     problems,
 )
-from checkpointd.util.check_result import CheckResult, ok, refused, warning
+from checkpointd.util.check_result import CheckResult, ok, refused, warning, without_memory
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
 from checkpointd.util.fs import text_or_empty
 from checkpointd.util.problem import Problem
@@ -147,18 +158,32 @@ def check_release(
     return refused(name, "untested-xen", message, "To accept the risk of a corrupt replica, set --unsafe-untested-xen.")
 
 
-def evaluate(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int) -> DomainFacts:
-    """Check from these facts whether a guest can be protected. `interval_ns`: the longest time between two epochs.
-    Pure.
-    """
+def evaluate(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int, *, memory: bool = True) -> DomainFacts:
+    """Check from these facts whether a guest can be protected. See Hypervisor.inspect() for the arguments. Pure."""
+    memory_only = [*_memory_problems(domain)] if _replicates(domain, allow) else []
+
+    def in_mode(result: CheckResult) -> CheckResult:
+        if not any(each.message == result.message for each in memory_only):
+            return result
+        return replace(result, hint=f"{result.hint} {MODE_DISKS}") if memory else without_memory(result)
+
     return DomainFacts(
         domain.info,
         domain.state,
         domain.engine,
-        eligibility=tuple(_eligibility(domain)),
-        resources=tuple(_resources(domain, allow, interval_ns)),
+        eligibility=tuple(map(in_mode, _eligibility(domain))),
+        resources=tuple(map(in_mode, _resources(domain, allow, interval_ns))),
         write_log=RING_BYTES if _replicates(domain, allow) else 0,
+        memory_problem=next(iter(memory_only), None),
     )
+
+
+def _memory_problems(domain: GuestFacts) -> Iterator[Problem]:
+    """Yield the problems that only exclude the replication of the guest's memory."""
+    yield from memory_problems(domain.build)
+    ahci = None if domain.suspends_itself else ahci_problem(domain.settings)
+    yield from filter(None, (ahci, POPULATED_ON_DEMAND if domain.pod_pages else None, domain.dirty_log_problem))
+    yield from grant_problems(domain.devices)
 
 
 def _replicates(domain: GuestFacts, allow: UnsafeOptions) -> bool:
@@ -303,12 +328,8 @@ def _policers(domain: GuestFacts, interval_ns: int) -> Iterator[CheckResult]:
 def _populate_on_demand(domain: GuestFacts) -> CheckResult:
     if not domain.pod_pages:
         return ok("populate on demand", "Not in use.")
-    return refused(
-        "populate on demand",
-        "populate-on-demand",
-        f"{domain.pod_pages} pages are not backed by memory yet, and reading them would populate them.",
-        "Start the guest with memory equal to maxmem, or wait until it has ballooned down.",
-    )
+    problem = POPULATED_ON_DEMAND
+    return refused("populate on demand", problem.code, problem.message, problem.hint)
 
 
 def _autostart(domain: GuestFacts) -> CheckResult:

@@ -60,6 +60,7 @@ def plan(
     restart: bool,
     virtio: bool,
     named: str = "",
+    memory: bool = True,
 ) -> Conversion:
     """Return the edits of the guest's xl file that its protection needs, and whether they need a restart. Changes
     nothing. See Hypervisor.plan_conversion() for the arguments and errors.
@@ -67,8 +68,8 @@ def plan(
     running, files = json.loads(info.restore_config), guest_files.candidates(info)
     restart |= virtio and not is_virtio(running)
     restart |= bool(files and permissions.denied_settings(info.restore_config, allowed))  # a file can be corrected
-    file, edits = _select(info, files, named, restart=restart, virtio=virtio)
-    links, advice = tuple(map(str, guest_files.autostarts(info, file))), _advice(info.name, running)
+    file, edits = _select(info, files, named, restart=restart, virtio=virtio, memory=memory)
+    links, advice = tuple(map(str, guest_files.autostarts(info, file))), _advice(info.name, running) if memory else ""
     removals = tuple(f"{link}: remove it, because the agents boot the guest" for link in links)
     if file is None:
         return Conversion(info, removals, advice=advice, autostarts=links)
@@ -83,10 +84,10 @@ def plan(
         config = json.loads(parsed)
         if lifecycle.decide(info.restore_config, lib.XEN_SHUTDOWN_POWEROFF).action != lifecycle.ShutdownAction.DESTROY:
             raise UnsupportedGuestError(f"{info.name} has on_poweroff set. Remove that, and restart the guest with xl.")
-        settings |= conversion.needed(text, config, virtio=virtio and not is_virtio(config))
+        settings |= conversion.needed(text, config, virtio=virtio and not is_virtio(config), memory=memory)
         # A PV domain has a different CPU policy than it gets after its conversion to PVH or HVM.
         cpu = replace(info.host_cpu, leaves=info.host_cpu.native) if running["c_info"]["type"] == "pv" else info.cpu
-        if not all(cpu.fits(host) for host in cpus if host.vendor == cpu.vendor):
+        if memory and not all(cpu.fits(host) for host in cpus if host.vendor == cpu.vendor):
             settings["cpuid"] = cpuid_setting(cpu, (info.host_cpu, *cpus), parsed).removeprefix("cpuid=")
             cpu = replace(cpu, features=(0,), leaves=(0,) * len(cpu.leaves), arch_caps=0)  # only the vendor matters now
         edited = config_file.parse(conversion.edit(text, settings), info.uuid)
@@ -94,11 +95,11 @@ def plan(
         if is_virtio(result := json.loads(edited)) and not is_virtio(running):
             _require_convertible(info.name, config, result)
             effects += conversion.renamed_interfaces(result)
-        new, refusals = _redefine(hypervisor, info, conversion.edit(text, settings), path, allowed)
+        new, refusals = _redefine(hypervisor, info, conversion.edit(text, settings), path, allowed, memory=memory)
         refusals += _missing_boot_files(info, path)
         new = new.requiring(cpu, new.emulator, host_cpu=info.host_cpu)
     else:
-        settings |= _unstored(info, text)
+        settings |= _unstored(info, text, memory=memory)
     changes = [f"{path}: set {name} = {value}" for name, value in settings.items() if value]
     if removed := [name for name, value in settings.items() if not value]:
         changes.append(f"{path}: remove {', '.join(removed)}")
@@ -111,7 +112,7 @@ def plan(
 
 
 def _select(
-    info: DomainInfo, files: list[XlFile], named: str, *, restart: bool, virtio: bool
+    info: DomainInfo, files: list[XlFile], named: str, *, restart: bool, virtio: bool, memory: bool
 ) -> tuple[XlFile | None, tuple[str, ...]]:
     """Return the guest's xl file among `files`, and its differences from the running guest. Only a file that the
     operator has `named` can have any. It is None if no file equals a guest that needs no `restart`. Raises UsageError.
@@ -120,7 +121,7 @@ def _select(
         files = [each for each in files if os.path.realpath(each.path) == os.path.realpath(named)]
     compared = {each: each.differences(info) for each in files}
     for file, differences in compared.items():
-        if not differences or (not restart and _unstored(info, file.text)):
+        if not differences or (not restart and _unstored(info, file.text, memory=memory)):
             return file, ()
     if named and files:
         return files[0], compared[files[0]]
@@ -134,6 +135,7 @@ def _select(
         )
     listed = (f"{file.path} differs from the running guest: {'; '.join(each)}." for file, each in compared.items())
     command, options = f"checkpointd protect {shlex.quote(info.name)}", "--restart" + " --virtio" * virtio
+    options += " --mode disks" * (not memory)
     path = shlex.quote(str(files[0].path)) if len(files) == 1 else "FILE"
     raise UsageError(
         f"{' '.join(listed)} To keep {info.name} as it runs, correct the file, and run `{command} {options}`. To apply "
@@ -142,14 +144,14 @@ def _select(
 
 
 def _redefine(
-    hypervisor: Hypervisor, info: DomainInfo, text: str, path: Path, allowed: AllowLists
+    hypervisor: Hypervisor, info: DomainInfo, text: str, path: Path, allowed: AllowLists, *, memory: bool
 ) -> tuple[DomainInfo, list[CheckResult]]:
     """Return the guest's description under the new xl configuration `text`, and a list of failed checks. If this host
     does not allow some settings, the list reports that, and the description omits them so that the standbys can still
     check the rest. `path`: the xl file, for messages.
     """
     try:
-        return hypervisor.redefine(info, Edit(xl_config=text)).info, []
+        return hypervisor.redefine(info, Edit(xl_config=text), memory=memory).info, []
     except UnsupportedGuestError:
         raise
     except HypervisorError as error:
@@ -169,7 +171,7 @@ def _redefine(
         if "kernel" in omitted:
             omitted["bootloader"] = '"pygrub"'  # xl requires one of the two
         with suppress(HypervisorError):
-            new = hypervisor.redefine(info, Edit(xl_config=conversion.edit(text, omitted))).info
+            new = hypervisor.redefine(info, Edit(xl_config=conversion.edit(text, omitted)), memory=memory).info
             return new, [replace(failed("configuration", error), hint=hint)]
         raise
 
@@ -183,7 +185,7 @@ def _missing_boot_files(info: DomainInfo, path: Path) -> Iterator[CheckResult]:
             yield replace(failed("boot files", HypervisorError(message)), hint=hint)
 
 
-def _unstored(info: DomainInfo, text: str) -> conversion.Settings:
+def _unstored(info: DomainInfo, text: str, *, memory: bool) -> conversion.Settings:
     """Return the settings that an interrupted `protect --restart` has given the running guest, but has not written to
     its xl file `text`. Empty if the file differs from the guest in another way, or not at all.
     """
@@ -191,7 +193,8 @@ def _unstored(info: DomainInfo, text: str) -> conversion.Settings:
     with suppress(HypervisorError, KeyError):  # a guest that needs no restart needs no valid file
         parsed = config_diff.with_macs_of(running, config_file.parse(text, info.uuid))
         config = json.loads(parsed)
-        settings = conversion.needed(text, config, virtio=is_virtio(json.loads(running)) and not is_virtio(config))
+        virtio = is_virtio(json.loads(running)) and not is_virtio(config)
+        settings = conversion.needed(text, config, virtio=virtio, memory=memory)
         edited = config_file.parse(conversion.edit(text, settings), info.uuid)
         if config_diff.differences(running, parsed) and not config_diff.differences(running, edited):
             return settings

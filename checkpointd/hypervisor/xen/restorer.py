@@ -15,6 +15,7 @@ from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.base import DEFAULT_LISTS, AllowLists, DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
+from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.disks import IncomingDisks
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation, unpause_guest
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, PausedDomain
@@ -156,6 +157,7 @@ class XenRestorer:
                 f"run `xl destroy {other.domid}`."
             )
         domid = lifecycle.create(config)
+        garp.announce(self._domains, domid)  # a guest with a static address may boot without sending anything
         if self._failover_log.records.load(info.uuid).needs_shutdown_monitor:
             monitor.start(self._vm_host.directory.parent, domid, info.uuid)
         return domid

@@ -42,6 +42,7 @@ class Engine:
         self.domain = out[0]
         self.memory: mmap.mmap | None = None
         try:
+            check(lib.xen_emulator_start_log(self.domain), "the device model's log")
             check(lib.xen_p2m_init(self.domain, ignore_changes, server), "ioreq server")
             self.server = int(server[0])
             check(lib.xen_p2m_watch(self.domain), "enable")

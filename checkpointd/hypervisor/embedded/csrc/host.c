@@ -518,9 +518,7 @@ void host_detach(struct host *h)
     mapper_stop(&h->mapper);
     disk_detach(&h->disk);
     host_set_feed(h, -1);
-    log_lock(c);
-    c->log_on = 0;
-    log_unlock(c);
+    host_disable_log(h);
     STORE(c->request, 0);
     event_signal(h->kick);
 }
@@ -528,6 +526,13 @@ void host_detach(struct host *h)
 void host_set_feed(struct host *h, int fd)
 {
     ck_packet_ring_set_feed(h->nic.ring, fd);
+}
+
+void host_disable_log(struct host *h)
+{
+    log_lock(h->control);
+    h->control->log_on = 0;
+    log_unlock(h->control);
 }
 
 int host_enable_log(struct host *h)

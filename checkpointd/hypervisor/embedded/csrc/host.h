@@ -81,5 +81,6 @@ void host_detach(struct host *h);
 void host_set_feed(struct host *h, int fd);
 /* Enable the dirty log with all pages clean; -EINVAL if it is already enabled. */
 int host_enable_log(struct host *h);
+void host_disable_log(struct host *h);
 
 #endif

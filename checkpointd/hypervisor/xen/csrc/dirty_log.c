@@ -164,6 +164,16 @@ int xen_log_start(struct xen_domain *d)
     return rc;
 }
 
+int xen_log_stop(struct xen_domain *d)
+{
+    int rc = xen_log_check(d);
+
+    if (rc == 0 && d->log_on)
+        rc = xen_log_off(d->libs, d->domid);
+    d->log_on &= rc != 0;
+    return rc;
+}
+
 /* Read the log into d->log with Xen's `operation`. Returns 0, -EAGAIN (nothing was changed), or another negative errno
  * if the log is lost. */
 static int read_log(struct xen_domain *d, unsigned operation, unsigned mode)

@@ -28,7 +28,7 @@ static int log_pages(const struct xen_domain *d)
 
 static int prepare(struct xen_domain *d, uint64_t max_pfns)
 {
-    int rc = xen_nr_pfns(d->libs, d->domid, &d->nr_pfns);
+    int rc = max_pfns ? xen_nr_pfns(d->libs, d->domid, &d->nr_pfns) : 0;
 
     if (rc)
         return rc;
@@ -38,8 +38,9 @@ static int prepare(struct xen_domain *d, uint64_t max_pfns)
     if (!d->store)
         return -errno;
     rc = xen_suspend_prepare(d);
-    if (rc == 0)
-        rc = xen_registers_prepare(d->libs, d->domid, &d->registers);
+    if (rc || !max_pfns)
+        return rc;
+    rc = xen_registers_prepare(d->libs, d->domid, &d->registers);
     if (rc)
         return rc;
     d->canaries = calloc(XEN_CANARIES, sizeof *d->canaries);
@@ -67,7 +68,7 @@ int xen_domain_new(struct xen_libs *libs, uint32_t domid, uint64_t max_pfns, con
     d->table.domain = d;
     d->pending_ns = &d->own_pending_ns;
     rc = prepare(d, max_pfns);
-    if (rc == 0)
+    if (rc == 0 && max_pfns)
         rc = xen_emulator_connect(d, emulators);
     if (rc) {
         xen_domain_free(d);

@@ -66,7 +66,7 @@ struct xen_domain {
 
     struct xen_emulator *emulator; /* NULL: the guest has no device model */
     struct xen_light *light;       /* NULL: it is no virtio guest */
-    struct xen_p2m *p2m;
+    struct xen_p2m *p2m;           /* NULL: its changes are not monitored, and nothing is mapped */
     uint64_t p2m_generation; /* how often p2m_changes() has reported a change */
     bool grown;             /* the guest's p2m has grown beyond nr_pfns; the new pfns are not tracked */
     struct xen_invalidation *invalidation;
@@ -75,7 +75,9 @@ struct xen_domain {
 
 /* Attach to `domid`: set up memory, watches and the table, and connect to the guest's device model, if any, by its
  * socket in the directory `emulators`. Changes nothing in the hypervisor. Returns 0 or a negative errno. -ERANGE: the
- * p2m, whose size the guest controls, has more than `max_pfns` frames; nothing was allocated for it. */
+ * p2m, whose size the guest controls, has more than `max_pfns` frames; nothing was allocated for it.
+ *
+ * With `max_pfns` 0, the guest may be of any type, but must never be suspended, mapped or logged. */
 int xen_domain_new(struct xen_libs *libs, uint32_t domid, uint64_t max_pfns, const char *emulators,
                    struct xen_domain **out);
 
@@ -144,6 +146,9 @@ static inline bool xen_log_has(const struct xen_domain *domain, uint64_t pfn)
 
 /* dirty_log.c: enable the log, with all pages clean. -EINVAL: it is already enabled, by any process. */
 int xen_log_start(struct xen_domain *domain);
+
+/* Disable this engine's log. Fails as xen_log_check() does, and the log then stays enabled. */
+int xen_log_stop(struct xen_domain *domain);
 
 /* Check that no other process has used the log, without clearing it. For the epoch loop's thread. Returns 0; -ESTALE,
  * and counts a theft; or an error as harvest() does. */

@@ -98,10 +98,14 @@ int xen_emulator_connect(struct xen_domain *d, const char *directory)
     rc = xen_qmp_connect(&e->qmp, path, command_deadline());
     if (rc)
         xen_libs_set_error("its device model does not listen at %s", path);
-    else
-        rc = make_file(e);
-    /* Enable QEMU's log before the first page is copied. It does no harm that Xen's log is enabled later. */
-    return rc ? rc : xen_qmp_execute(&e->qmp, "xen-set-global-dirty-log", LOG_ON, -1, command_deadline(), NULL);
+    return rc ? rc : make_file(e);
+}
+
+int xen_emulator_start_log(struct xen_domain *d)
+{
+    struct xen_emulator *e = d->emulator;
+
+    return e ? xen_qmp_execute(&e->qmp, "xen-set-global-dirty-log", LOG_ON, -1, command_deadline(), NULL) : 0;
 }
 
 void xen_emulator_close(struct xen_domain *d)

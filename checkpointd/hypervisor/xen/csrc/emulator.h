@@ -30,6 +30,10 @@ struct xen_domain; /* domain.h */
 int xen_emulator_connect(struct xen_domain *domain, const char *directory);
 void xen_emulator_close(struct xen_domain *domain);
 
+/* Enable the device model's log, before the first page is copied. It does no harm that Xen's log is enabled later.
+ * Returns 0, also for a guest without a device model, or a negative errno. */
+int xen_emulator_start_log(struct xen_domain *domain);
+
 /* Run `command`, and store its JSON reply, truncated to `size` bytes. Returns 1, 0 for a guest without a device model,
  * or a negative errno. Use this only before the first checkpoint. */
 int xen_emulator_query(struct xen_domain *domain, const char *command, char *answer, uint32_t size);

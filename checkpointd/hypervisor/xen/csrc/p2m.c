@@ -251,6 +251,10 @@ int64_t xen_p2m_changes(void *context, struct ck_bitmap *bitmap)
     int raised, rc;
     bool changed;
 
+    if (!p2m) {
+        xen_drain_watches(domain);
+        return 0;
+    }
     if (bitmap->nr_bits != p2m->nr_pfns)
         return -EINVAL;
     if (!(domain->suspended && domain->checkpoint_starts)) { /* this would prolong the pause */
@@ -340,9 +344,9 @@ int xen_map(void *context, uint64_t first_pfn, uint32_t count, void **base)
 
 int xen_unmap(void *context, void *base, uint32_t count)
 {
-    struct xen_p2m *p2m = ((struct xen_domain *)context)->p2m;
+    struct xen_libs *libs = ((struct xen_domain *)context)->libs;
 
-    if (p2m->libs->xenforeignmemory_unmap(p2m->libs->memory, base, count) == 0)
+    if (libs->xenforeignmemory_unmap(libs->memory, base, count) == 0)
         return 0;
     return errno ? -errno : -EIO;
 }

@@ -201,13 +201,7 @@ def _problems(device: Device, obstacles: InterfaceProblems | None) -> Iterator[P
                 "See /var/log/xen/qemu-dm-NAME.log for the cause. Use a raw file without `backendtype=qdisk`, and "
                 "restart the guest.",
             )
-        if device.persistent_grants:
-            yield Problem(
-                "persistent-grants",
-                f"Disk {device} uses persistent grants. Data read from the disk bypasses the dirty log.",
-                "Boot the guest with xen_blkfront.feature_persistent=0 on its kernel command line, or load xen_blkback "
-                "in dom0 with feature_persistent=0 and restart the guest.",
-            )
+        yield from grant_problems((device,))
     elif device.kind == NETWORK:
         if obstacles is not None and (cause := _obstacle(device, obstacles)):
             yield Problem(
@@ -229,6 +223,20 @@ def _problems(device: Device, obstacles: InterfaceProblems | None) -> Iterator[P
             f"Device {device} is of an unknown type. Its behaviour in a failover cannot be predicted.",
             "Remove the device from the guest's configuration.",
         )
+
+
+def grant_problems(devices: Iterable[Device]) -> list[Problem]:
+    """Return a problem for each disk with persistent grants, which only exclude the replication of the memory."""
+    return [
+        Problem(
+            "persistent-grants",
+            f"Disk {device} uses persistent grants. Data read from the disk bypasses the dirty log.",
+            "Boot the guest with xen_blkfront.feature_persistent=0 on its kernel command line, or load xen_blkback "
+            "in dom0 with feature_persistent=0 and restart the guest.",
+        )
+        for device in devices
+        if device.persistent_grants
+    ]
 
 
 def _replication_hint(disk: Device) -> str:

@@ -24,14 +24,14 @@ _LOW_PFNS: Final = 1 << 20  # 4 GiB: every guest has special pages just below
 _HOLE_PFNS: Final = 1 << 18  # 1 GiB: an allowance for the MMIO hole, above which the RAM continues
 
 
-def redefine(old: DomainInfo, text: str, allowed: AllowLists) -> Definition:
+def redefine(old: DomainInfo, text: str, allowed: AllowLists, *, memory: bool = True) -> Definition:
     """Return the definition that the xl configuration `text` gives the guest `old`, with its differences from the
-    present one. Disks get the sizes of this host's volumes. Raises UsageError, UnsupportedGuestError, VolumeError and
-    HypervisorError.
+    present one. Disks get the sizes of this host's volumes. `memory`: as for Hypervisor.attach(). Raises UsageError,
+    UnsupportedGuestError, VolumeError and HypervisorError.
     """
     stored = str(old.config["xl"])
     new = xl.XlConfig.of(config_diff.with_macs_of(stored, parse(text, old.uuid)))
-    _require_supported(old, new)
+    _require_supported(old, new, memory=memory)
     permissions.require_allowed(new.text, allowed)
     volumes = {}
     for disk, path in disk_config.paths_of(new.text).items():
@@ -57,15 +57,14 @@ def redefine(old: DomainInfo, text: str, allowed: AllowLists) -> Definition:
     return Definition(info, (*config_diff.differences(stored, new.text), *resized))
 
 
-def _require_supported(old: DomainInfo, new: xl.XlConfig) -> None:
+def _require_supported(old: DomainInfo, new: xl.XlConfig, *, memory: bool) -> None:
     fields = json.loads(new.text)
     name, uuid = fields["c_info"]["name"], fields["c_info"]["uuid"]
     if (name, uuid) != (old.name, old.uuid):
         raise UsageError(f"The file defines {name} ({uuid}), not {old.name} ({old.uuid}). Correct its name and uuid.")
     if recreate.lost_kib(new.text):
-        raise UnsupportedGuestError("Memory that is populated on demand cannot be replicated. Remove `maxmem`.")
-    for problem in eligibility.problems(new):
-        raise UnsupportedGuestError(str(problem))
+        raise UnsupportedGuestError("checkpointd boots no guest with populate-on-demand memory. Remove `maxmem`.")
+    eligibility.require_supported(new, memory=memory or not disk_config.paths_of(new.text))
     disks = fields.get("disks", ())
     if len({disk["vdev"] for disk in disks}) < len(disks) or len(disk_config.paths_of(new.text)) > DISKS_MAX:
         raise UnsupportedGuestError(f"Too many disks. Use each vdev once, and replicate at most {DISKS_MAX} disks.")

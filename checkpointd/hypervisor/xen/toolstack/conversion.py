@@ -110,23 +110,25 @@ def edit(text: str, settings: Settings) -> str:
     return "".join([f"{kept}\n", *(f"{name} = {value}\n" for name, value in pending.items() if value)])
 
 
-def needed(text: str, config: Mapping[str, Any], *, virtio: bool) -> Settings:
+def needed(text: str, config: Mapping[str, Any], *, virtio: bool, memory: bool = True) -> Settings:
     """Return the settings to change in the xl file `text` so that its guest can be protected; None removes a setting.
     `config`: the parsed file, with the running guest's MAC addresses. `virtio`: also convert it to a virtio guest.
+    `memory`: as for Hypervisor.attach().
     """
     given, build, kind = values_in(text), config["b_info"], config["c_info"]["type"]
     settings: Settings = {"maxmem": None}  # memory beyond the initial size would be populated on demand
-    if kind == "pv":
+    stays_pv = kind == "pv" and not (memory or virtio)
+    if kind == "pv" and not stays_pv:
         settings |= dict.fromkeys(_NOT_PV)
     if virtio:
         settings |= dict.fromkeys((*_BOOT, *_NOT_VIRTIO, *_ONLY_HVM * (kind != "hvm"))) | _VIRTIO
-    elif kind == "pv":
+    elif kind == "pv" and not stays_pv:
         settings |= {"type": '"pvh"', "builder": None}
     has_shim = given.get("pvshim", "0").strip("'\"") != "0"  # not in `config` while the type is PV
-    if not (virtio or has_shim) and (loader := pvh_boot_loader(config)):
+    if not (virtio or has_shim or stays_pv) and (loader := pvh_boot_loader(config)):
         with_pygrub: Settings = {**dict.fromkeys(_BOOT), "bootloader": '"pygrub"'}
         settings |= with_pygrub if loader == "pygrub" else {"kernel": f'"{loader}"', "firmware": None}
-    if build.get("target_memkb", build["max_memkb"]) == build["max_memkb"]:
+    if stays_pv or build.get("target_memkb", build["max_memkb"]) == build["max_memkb"]:
         del settings["maxmem"]
     for name, key, convert in (("disk", "disks", _disk), ("vif", "nics", _vif)):
         old = _strings(given.get(name, ""))

@@ -11,13 +11,14 @@ and `xl -N create`.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
 from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
-from checkpointd.util.errors import DOCS
+from checkpointd.util.errors import DOCS, UnsupportedGuestError
 from checkpointd.util.problem import Problem, ProblemCode
 
 
@@ -97,16 +98,19 @@ _SERIAL_CONSOLE: Final = re.compile(r"pty|none|null|stdio|vc(:\w+)?|file:(?!/dev
 _QEMU_DEVICES: Final = _names(
     "lsi53c895a megasas mptsas1068 pvscsi ahci ich9-ahci scsi-hd scsi-cd ide-hd ide-cd usb-tablet usb-mouse usb-kbd"
 )
+# Further such devices, and settings, whose state is not known to be in a checkpoint. A mirrored guest may have them.
+_UNSAVED_DEVICES: Final = _names("nvme virtio-blk-pci virtio-scsi-pci virtio-rng-pci i6300esb pvpanic qemu-xhci")
+_UNSAVED_SETTINGS: Final = _names("vpmu vmtrace_buf_kb altp2m_count")
 _QEMU_DRIVE_KEYS: Final = _names("file id format if index bus unit media cache aio readonly")
 _QEMU_OPTIONS: Final = _names("-global -rtc -k -msg -smbios")  # each has one argument, and adds no device
 
 
-def unsupported(config: Mapping[str, Any]) -> tuple[str, ...]:
+def unsupported(config: Mapping[str, Any], *, memory: bool = True) -> tuple[str, ...]:
     """Return the unsupported settings of a parsed libxl configuration, by their names in xl.cfg(5). Where only some
-    values are unsupported, the first such value follows the name. Raises TypeError or AttributeError if `config` has
-    another shape.
+    values are unsupported, the first such value follows the name. `memory`: include those that only exclude the
+    replication of the memory. Raises TypeError or AttributeError if `config` has another shape.
     """
-    return tuple(dict.fromkeys([*_in_section("", config), *_unrestorable(config)]))
+    return tuple(dict.fromkeys([*_in_section("", config, memory=memory), *(_unrestorable(config) if memory else ())]))
 
 
 def _unrestorable(config: Mapping[str, Any]) -> Iterator[str]:
@@ -124,22 +128,23 @@ def _unrestorable(config: Mapping[str, Any]) -> Iterator[str]:
         yield "maxvcpus above vcpus (supported only for a PVH guest)"
 
 
-def _in_section(section: str, settings: Mapping[str, Any]) -> Iterator[str]:
+def _in_section(section: str, settings: Mapping[str, Any], *, memory: bool) -> Iterator[str]:
+    checks = _VALUE_CHECKS if memory else _MIRRORED_CHECKS
     for key, value in settings.items():
-        if key in _ALLOWED[section] or value in _OFF:
+        if key in _ALLOWED[section] or value in _OFF or (key in _UNSAVED_SETTINGS and not memory):
             continue
         name = _XL_NAMES.get(key, key)
         values = value if isinstance(value, list) else [value]
         if key in _ALLOWED:
             for inner in values:
-                yield from _in_section(key, inner)
-        elif key not in _VALUE_CHECKS:
+                yield from _in_section(key, inner, memory=memory)
+        elif key not in checks:
             yield name
-        elif (refused := _VALUE_CHECKS[key](values)) is not None:
+        elif (refused := checks[key](values)) is not None:
             yield f"{name} ({refused})"
 
 
-def _check_qemu_arguments(arguments: Sequence[str]) -> str | None:
+def _check_qemu_arguments(arguments: Sequence[str], devices: Container[str] = _QEMU_DEVICES) -> str | None:
     """Return the first QEMU option, with its argument, that is not known to be harmless. None if there is none."""
     for at in range(0, len(arguments), 2):
         option, argument = arguments[at], "".join(arguments[at + 1 : at + 2])
@@ -152,7 +157,7 @@ def _check_qemu_arguments(arguments: Sequence[str]) -> str | None:
                     values.get("readonly") in ("on", "yes", "true") or values.get("media") == "cdrom"
                 )
             case "-device":
-                harmless = values.get("driver", items[0]) in _QEMU_DEVICES
+                harmless = values.get("driver", items[0]) in devices
             case other:
                 harmless = other in _QEMU_OPTIONS
         if not (harmless and option.startswith("-")):
@@ -168,13 +173,17 @@ def _check_serial_ports(ports: Sequence[str]) -> str | None:
     return next((port for port in ports if not _SERIAL_CONSOLE.fullmatch(port)), None)
 
 
+_EXTRA: Final = ("extra", "extra_hvm", "extra_pv")
 # Settings that are supported with some values. Each function returns the first unsupported value, or None.
 _VALUE_CHECKS: Final[dict[str, Callable[[Sequence[str]], str | None]]] = {
-    **dict.fromkeys(("extra", "extra_hvm", "extra_pv"), _check_qemu_arguments),
+    **dict.fromkeys(_EXTRA, _check_qemu_arguments),
     **dict.fromkeys(("usbdevice", "usbdevice_list"), _check_usb_devices),
     **dict.fromkeys(("serial", "serial_list"), _check_serial_ports),
     "specification": lambda values: None if values[0] in ("xen", "unknown") else values[0],  # of a disk
 }
+_MIRRORED_CHECKS: Final = _VALUE_CHECKS | dict.fromkeys(
+    _EXTRA, partial(_check_qemu_arguments, devices=_QEMU_DEVICES | _UNSAVED_DEVICES)
+)
 
 
 # How Windows PV drivers register in xenstore: vendor, module, version.
@@ -183,6 +192,15 @@ _SUSPEND_CANCEL_SINCE: Final = (8, 2)  # the first XENBUS release that handles a
 
 # The hint for DomainInfo.p2m_problem.
 SMALLER_P2M: Final = "Restart the guest, and find the driver or firmware that maps a page at such a high address."
+
+# Follows the hint of each problem that only excludes the replication of the memory.
+MODE_DISKS: Final = "Or replicate only the guest's disks, with --mode disks."
+
+POPULATED_ON_DEMAND: Final = Problem(
+    "populate-on-demand",
+    "Part of the guest's memory is populated on demand, and reading that memory would populate it.",
+    "Set memory equal to maxmem, or wait until the balloon driver has reached its target.",
+)
 
 # The line of `checkpointd check` that shows each problem.
 CHECK_NAMES: Final = {
@@ -211,6 +229,7 @@ class BuildInfo:
     stubdomain: bool = False  # the device model runs in a stub domain
     traditional: bool = False  # the device model is qemu-xen-traditional
     unsupported: tuple[str, ...] = ()  # devices and settings that are not on the allow-list
+    unsaved: tuple[str, ...] = ()  # further ones, which only exclude the replication of the memory
     ungated: bool = False  # the guest has a network, and none of its hotplug scripts calls the start gate
     virtio_corrections: tuple[str, ...] = ()  # see virtio_config.corrections()
     pvh_boot_loader: str = ""  # see pvh_boot_loader()
@@ -229,9 +248,25 @@ def pvh_boot_loader(config: Mapping[str, Any]) -> str:
     return "pygrub" if re.fullmatch(r"pv-grub-x86_(32|64)\.gz", name) else ""
 
 
-def problems(build: BuildInfo) -> list[Problem]:
-    """Return every reason why this guest cannot be protected."""
+def problems(build: BuildInfo, *, memory: bool = True) -> list[Problem]:
+    """Return every reason why this guest cannot be protected, or without `memory`, why it cannot even be mirrored."""
+    if not memory:
+        build = replace(build, vnuma_nodes=0, nested=False, altp2m=False, unsaved=())
+        build = replace(build, kind="pvh", pvh_boot_loader="") if build.kind == "pv" else build
     return [problem for applies, problem in rules(build) if applies]
+
+
+def memory_problems(build: BuildInfo) -> list[Problem]:
+    """Return those of problems() that only exclude the replication of the guest's memory."""
+    return [problem for problem in problems(build) if problem not in problems(build, memory=False)]
+
+
+def require_supported(build: BuildInfo, prefix: str = "", *, memory: bool) -> None:
+    """Raise UnsupportedGuestError with `prefix` and the first of problems(), if there is any."""
+    for problem in problems(build, memory=False):
+        raise UnsupportedGuestError(f"{prefix}{problem}")
+    for problem in problems(build) if memory else ():
+        raise UnsupportedGuestError(f"{prefix}{problem} {MODE_DISKS}")
 
 
 def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
@@ -255,8 +290,8 @@ def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
         rule(
             build.kind == "pv",
             "pv-guest",
-            "PV guests are not supported: their page tables contain machine addresses, and a Xen without shadow paging "
-            "has no dirty log for them.",
+            "The memory of PV guests cannot be replicated: their page tables contain machine addresses, and a Xen "
+            "without shadow paging has no dirty log for them.",
             f'Set type="pvh"{f" and {boot}" * bool(loader)} in the guest\'s configuration, and restart the guest. For '
             "kernels other than Linux 4.20 or later, set only that type and pvshim=1, and add about 32 MiB of memory.",
         ),
@@ -301,6 +336,12 @@ def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
             "unsupported-settings",
             f"The guest's configuration has {', '.join(build.unsupported)}. The I/O or state of these settings would "
             "bypass the checkpoints, or their behaviour in a failover is unknown.",
+            remove("these settings"),
+        ),
+        rule(
+            bool(build.unsaved),
+            "unsupported-settings",
+            f"The guest's configuration has {', '.join(build.unsaved)}. The standby could not resume such a guest.",
             remove("these settings"),
         ),
         rule(

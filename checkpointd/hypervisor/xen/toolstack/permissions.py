@@ -169,8 +169,8 @@ def privileged_settings(config: str, replicated: Collection[str] | None = None) 
     document = json.loads(config, object_pairs_hook=_unambiguous)
     build = document.get("b_info", {})
     # A boot loader reads these two from the guest's disk. libxl ignores it for an HVM guest, or if it is no string.
-    is_pvh = document.get("c_info", {}).get("type") == "pvh" and "type.hvm" not in build
-    if is_pvh and isinstance(build.get("bootloader"), str):
+    may_have_loader = document.get("c_info", {}).get("type") in ("pv", "pvh") and "type.hvm" not in build
+    if may_have_loader and isinstance(build.get("bootloader"), str):
         build |= {"kernel": "", "ramdisk": ""}
     disks = document.get("disks", ())
     vdevs = [disk.get("vdev") for disk in disks]

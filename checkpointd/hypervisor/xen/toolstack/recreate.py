@@ -96,8 +96,10 @@ def new_domain_config(config: str) -> str:
     """
     fields = json.loads(config)
     fields["c_info"].pop("domid", None)
-    if lost_kib(config):
-        build = fields["b_info"]
+    build = fields.get("b_info", {})
+    if build.get("vnuma_nodes"):  # libxl requires their sizes to add up to the maximum, and that all is populated
+        build["target_memkb"] = build["max_memkb"]
+    elif lost_kib(config):
         build["max_memkb"] = build["target_memkb"] = (
             build["target_memkb"] // 1024 * 1024
         )  # libxl needs a multiple of 1 MiB
@@ -106,11 +108,13 @@ def new_domain_config(config: str) -> str:
 
 def lost_kib(config: str) -> int:
     """Return by how many KiB the memory maximum of a domain with `config` shrinks when it is recreated: the difference
-    between that maximum and its last target (`xl mem-set`).
+    between that maximum and its last target (`xl mem-set`). A PV guest keeps its maximum, because Xen populates none of
+    its memory on demand.
     """
-    build = json.loads(config).get("b_info", {})
+    fields = json.loads(config)
+    build, is_pv = fields.get("b_info", {}), fields.get("c_info", {}).get("type") == "pv"
     target = int(build.get("target_memkb", 0))
-    return max(0, int(build.get("max_memkb", 0)) - target) if target else 0
+    return max(0, int(build.get("max_memkb", 0)) - target) if target and not is_pv else 0
 
 
 def main() -> int:

@@ -43,6 +43,7 @@ class XlConfig(BuildInfo):
         config = json.loads(text)
         build = config.get("b_info", {})
         hvm = build.get("type.hvm", {})  # has the older spellings of two settings
+        bypassing = unsupported(config, memory=False)
         return cls(
             kind=str(config["c_info"]["type"]),
             vnuma_nodes=len(build.get("vnuma_nodes", ())),
@@ -50,7 +51,8 @@ class XlConfig(BuildInfo):
             altp2m=build.get("altp2m", "disabled") != "disabled" or _is_on(hvm.get("altp2m")),
             stubdomain=_is_on(build.get("device_model_stubdomain")),
             traditional=build.get("device_model_version") == "qemu_xen_traditional",
-            unsupported=unsupported(config),
+            unsupported=bypassing,
+            unsaved=tuple(each for each in unsupported(config) if each not in bypassing),
             ungated=_bypasses_start_gate(config),
             virtio_corrections=tuple(virtio_config.corrections(config)),
             pvh_boot_loader=pvh_boot_loader(config),

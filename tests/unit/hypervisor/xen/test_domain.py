@@ -126,6 +126,7 @@ UNSUPPORTED = (
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_stubdomain": "True"}}', "device model"),
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_version": "qemu_xen_traditional"}}', "device model"),
     ('{"c_info": {"type": "pvh"}, "b_info": {"irqs": [3]}}', "has irqs"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"vpmu": "True"}}', "has vpmu.*--mode disks"),
     ('{"c_info": {"type": "pvh"}, "nics": [{"script": "/etc/xen/scripts/vif-openvswitch"}]}', "start gate"),
     ('{"c_info": {"type": "pvh"}, "nics": [{"script": "vif-custom"}], "disks": [{}]}', "start gate"),
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model": "/etc/xen/scripts/qemu-checkpointd"}}', "platform_pci"),
