@@ -266,7 +266,7 @@ class Checkpointer:
         failpoints.point("primary.before-precopy")
         if step.oversized and step.part:
             failpoints.point("primary.oversized")
-        outcome = self._memory.precopy(step.arena, step.max_pages)
+        outcome = self._memory.precopy(step.arena, step.max_pages, max_scan=step.max_scan, skip_log=step.skip_log)
         if outcome.status:
             return self._failed(outcome)
         writes = self._take_writes(step.arena)

@@ -236,10 +236,11 @@ def precopy(
     known: WriteableBuffer | None = None,
     scan_limit: int = SCAN_LIMIT,
     page_limit: int = 0,
+    skip_log: bool = False,
     copy_threads: CopyThreads | None = None,
 ) -> CaptureResult:
-    """Stage dirty pages while the guest runs, in one native call. The dirty log is harvested into `pending`. Then the
-    pages in `pending` are staged from pfn `cursor` upwards, and from pfn 0 up to `cursor`.
+    """Stage dirty pages while the guest runs, in one native call. The dirty log is harvested into `pending`, unless
+    `skip_log` is set. Then the pages in `pending` are staged from pfn `cursor` upwards, and from pfn 0 up to `cursor`.
 
     The iteration ends early when the arena is full, when `scan_limit` pages were scanned, or when the guest's p2m has
     changed. Unless `page_limit` is 0, it also ends with one to two times that many pages and deltas. The remainder
@@ -253,7 +254,7 @@ def precopy(
     Raises as pause() does.
     """
     request = _request(table, mappings, pending, carried=carried, arena=arena, cursor=cursor, detect_zero=detect_zero)
-    request.scan_limit, request.page_limit = scan_limit, page_limit
+    request.scan_limit, request.page_limit, request.skip_log = scan_limit, page_limit, skip_log
     if key is not None:
         request.key = key.key
     elif cache is not None or known is not None:

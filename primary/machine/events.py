@@ -554,6 +554,9 @@ class Precopy:
     part: int
     max_pages: int | None = None  # approximate limit of the pages to send; None: as many as fit
     oversized: bool = False  # the guest is protected, and stays suspended until this epoch is captured
+    _: KW_ONLY
+    max_scan: int | None = None  # approximate limit of the pages to examine, including those that need no transfer
+    skip_log: bool = False  # neither read nor clean the dirty log
 
 
 @dataclass(frozen=True, slots=True)

@@ -603,7 +603,11 @@ class PrimaryMachine:
                 self._emit(head.query(self._now))
         # Fetching digests has a separate timeout (primary/send/sender.py).
         capturing = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
-        if capturing and self._next.stall.expired(self._now - self.allowance_ns):
+        if not (capturing and self._next.stall.expired(self._now - self.allowance_ns)):
+            return
+        if self._memory and not self._next.mirrors:
+            self._give_up_memory(self._memory, problems.STALLED)
+        else:
             self._abort(problems.STALLED)
 
     def _peer_progressed(self) -> None:
@@ -891,16 +895,16 @@ class PrimaryMachine:
         is_due = arena is not None and (
             self._now >= epoch.start or (self._last_epoch_due and not epoch.suspend.problem)
         )
-        if self._now >= self._disk_epoch_at and not (is_due and epoch.phase is CapturePhase.CHECKPOINT):
+        replaces_disk_epoch = is_due and epoch.phase is CapturePhase.CHECKPOINT and not epoch.is_failing
+        if self._now >= self._disk_epoch_at and not replaces_disk_epoch:
             self._capture_disk_epoch()
             return
         if arena is None or not is_due:
             return
         throttled = self.flow.is_suspended
         if epoch.phase is CapturePhase.PRECOPY:
-            self.flow.precopy_ns = self._now
             oversized = throttled and self.state is PrimaryState.PROTECTED
-            self._emit(e.Precopy(arena, epoch.number, epoch.part, epoch.precopy_pages, oversized))
+            self._emit(epoch.start_precopy(arena, self._now, oversized=oversized))
         elif epoch.phase is CapturePhase.CHECKPOINT:
             epoch.start_checkpoint(self._now)
             clients_wait = buffering or self.policy.buffers_output

@@ -44,16 +44,18 @@ class MemoryAttempts:
     def request(self, now: int, *, wanted: bool, settled: bool) -> e.SendMemoryRequest | None:
         """Return the request that is due, if any, which may begin an attempt. `wanted`: the memory is to be replicated.
 
-        `settled`: no part of the last attempt is in flight. Such a part would change the replica after its digests.
+        `settled`: no part of the last attempt is in flight. Such a part would change the replica after its digests, or
+        reach one that is already freed.
         """
-        if wanted and self.step is MemoryStep.OFF:
-            if not settled or self._awaits_disk_epoch or now < self._retry_at:
-                return None
+        is_off = self.step is MemoryStep.OFF
+        if is_off and (not settled or self._awaits_disk_epoch or (wanted and now < self._retry_at)):
+            return None
+        if is_off and wanted:
             self.number, self.step = self.number + 1, MemoryStep.REQUESTED
         elif now < self._repeat_at:
             return None
         self._repeat_at = now + REPEAT_NS
-        return e.SendMemoryRequest(self.number, wanted)
+        return e.SendMemoryRequest(self.number, self.step is not MemoryStep.OFF)
 
     def accepted(self, *, has_image: bool) -> None:
         self.step, self.refusal = MemoryStep.COMPARING if has_image else MemoryStep.REPLICATING, None

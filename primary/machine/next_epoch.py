@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TYPE_CHECKING, assert_never
+from typing import assert_never
 
 from checkpointd.hypervisor.base import PAGE_SIZE, SuspendState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.flow_control import FlowControl
+from checkpointd.primary.machine.policy import COMPARE_NS, PrimaryPolicy
 from checkpointd.primary.machine.scheduler import NEVER, Scheduler, Trigger
 from checkpointd.primary.machine.suspend_retry import SuspendRetry
-from checkpointd.primary.machine.window import SYNC_PART_NS
-
-if TYPE_CHECKING:
-    from checkpointd.primary.machine.policy import PrimaryPolicy
+from checkpointd.primary.machine.window import MIRRORED_PART_NS, SYNC_PART_NS
 
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
 # A sync that cannot converge uses the link for about a tenth of the time, so that other guests' epochs are not delayed.
@@ -105,6 +103,8 @@ class NextEpoch:
         self._flushed: int | None = None  # bytes of disk writes since a flush first delayed this epoch's suspend
         self._postponements_left = 0  # of the checkpoint that ends the sync
         self.futile_since: int | None = None  # the sync's first pause since the guest was last admitted
+        self._clean_at = 0  # the time until which pre-copy between disk epochs leaves the dirty log alone
+        self._skips_log = False  # as in the last Precopy
         self._most_writes = 0  # bytes of disk writes in the largest part since the sync has last started
 
     @property
@@ -128,13 +128,15 @@ class NextEpoch:
         """Whether the epoch may end without a checkpoint now. It may not during a disk resync."""
         return self.mirrors and self.phase in _BETWEEN_DISK_EPOCHS
 
-    @property
-    def precopy_pages(self) -> int | None:
-        """The most pages in the next pre-copy part. None: only the arena limits it."""
-        pages = self.flow.precopy_pages
+    def start_precopy(self, arena: int, now: int, *, oversized: bool) -> e.Precopy:
+        """Return the instruction for the next pre-copy part. Between disk epochs it is short, because clients wait."""
+        pages, self.flow.precopy_ns = self.flow.precopy_pages, now
+        self._skips_log = self.mirrors and now < self._clean_at
         if not self.mirrors:
-            return pages
-        return min(self.flow.window.mirrored_part_bytes // PAGE_SIZE, pages or self._policy.arena_pages)
+            return e.Precopy(arena, self.number, self.part, pages, oversized)
+        pages = min(self.flow.window.mirrored_part_bytes // PAGE_SIZE, pages or self._policy.arena_pages)
+        scan = max(pages, MIRRORED_PART_NS // COMPARE_NS)
+        return e.Precopy(arena, self.number, self.part, pages, oversized, max_scan=scan, skip_log=self._skips_log)
 
     @property
     def poll_ns(self) -> int:
@@ -268,6 +270,7 @@ class NextEpoch:
         self.mirrors, self._sync_waits, self._flushed, self.futile_since = True, False, None, None
         self.suspend.finished()
         self.flow.interrupt()
+        self.stall.progressed(now)
         self.scheduler.request_soon(now)
 
     def pass_trial(self, now: int) -> None:
@@ -325,8 +328,8 @@ class NextEpoch:
             self.flow.suspend_awaits_writes()
 
     def _drain_log(self, now: int) -> None:
-        if self.phase is CapturePhase.CHECKPOINT:
-            self.phase, self._after_disks = CapturePhase.DISKS, CapturePhase.CHECKPOINT
+        if self.phase in (CapturePhase.CHECKPOINT, CapturePhase.MIRROR):
+            self.phase, self._after_disks = CapturePhase.DISKS, self.phase
             self._not_before = now
         elif self._sync_waits:
             self._not_before = now
@@ -391,6 +394,13 @@ class NextEpoch:
             self.stall.progressed(now + pause_ns)  # nothing is attempted until then
             return
         self.part += event.pages > 0 or event.writes > 0
+        # Each clean makes the guest fault on its working set again, and the first pass has enough to send without it.
+        if not (event.first_pass and event.left * PAGE_SIZE > self.flow.window.nbytes):
+            self._clean_at = now
+        elif not self._skips_log:
+            self._clean_at = now + SYNC_PART_NS
+        if self._skips_log:  # the backlog is unknown
+            return
         if self.flow.precopied(event, now):
             self.phase = CapturePhase.CHECKPOINT
             self.scheduler.request_soon(now)

@@ -17,6 +17,7 @@ from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import CaptureResult, DigestKey
 from checkpointd.native.arena import MAX_AUDIT_PAGES
+from checkpointd.native.checkpoint import SCAN_LIMIT
 from checkpointd.primary.machine.pacer import Pacer
 from checkpointd.primary.machine.sizing import Sizes
 from checkpointd.primary.memory.audit import AuditQueue
@@ -180,8 +181,13 @@ class MemoryCapture:
         """Resume the guest if suspend() or take() has left it suspended. Raises HypervisorError."""
         native.resume_late(self._table)
 
-    def precopy(self, index: int, max_pages: int | None = None) -> CaptureResult:
-        """Copy as many dirty pages into arena `index` as fit, or about `max_pages`. The guest may be running."""
+    def precopy(
+        self, index: int, max_pages: int | None = None, *, max_scan: int | None = None, skip_log: bool = False
+    ) -> CaptureResult:
+        """Copy as many dirty pages into arena `index` as fit, or about `max_pages`. The guest may be running.
+
+        `max_scan`: the most pages to examine. `skip_log`: take only pages that are already known to be dirty.
+        """
         outcome = native.precopy(
             self._table,
             self.mappings,
@@ -193,6 +199,8 @@ class MemoryCapture:
             cursor=self._precopy_cursor,
             known=self.known,
             page_limit=max_pages or 0,
+            scan_limit=max_scan or SCAN_LIMIT,
+            skip_log=skip_log,
             copy_threads=self._copy_threads,
         )
         if outcome.status == 0:

@@ -43,7 +43,7 @@ static int merge_log(const struct ck_hypervisor *hypervisor, struct ck_bitmap *p
     return rc;
 }
 
-/* Invalidate stale mappings, and merge the hypervisor's dirty log into `pending`. */
+/* Invalidate stale mappings, and merge the hypervisor's dirty log into `pending`, unless the request skips it. */
 static bool harvest(const struct ck_capture_request *q, struct ck_capture_result *out, int mode)
 {
     struct ck_mappings *cache = q->mappings;
@@ -55,7 +55,7 @@ static bool harvest(const struct ck_capture_request *q, struct ck_capture_result
     ck_mappings_take_changed(cache, q->pending);
     if (changes < 0)
         return ck_fail(out, CK_STEP_P2M, changes);
-    rc = merge_log(hypervisor, q->pending, mode);
+    rc = q->skip_log ? 0 : merge_log(hypervisor, q->pending, mode);
     if (rc)
         return ck_fail(out, CK_STEP_HARVEST, rc);
     out->dirty = ck_bitmap_count(q->pending);

@@ -62,6 +62,7 @@ struct ck_capture_request {
     int64_t suspend_timeout_ns;
     uint64_t hot;          /* pause: pages that the last one has left in the log, and that may be unchanged */
     bool keep_log;         /* pause: do not clean the dirty log, so that its pages stay writable */
+    bool skip_log;         /* pre-copy: neither read nor clean the dirty log */
     bool keep_suspended;   /* pause: leave the guest suspended on success */
     bool detect_zero;
 };

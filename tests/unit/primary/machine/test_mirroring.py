@@ -11,6 +11,9 @@ from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.memory_attempts import FIRST_RETRY_NS
+from checkpointd.primary.machine.policy import COMPARE_NS
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.window import MIRRORED_PART_NS
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, reason_code
 
@@ -25,6 +28,7 @@ class Session:
         policy = replace(BASE, disks=True, **changes)
         self.machine = MachineWithGuest(policy, PairOwnerArbiter(), 1, 0, buffering=has_replica, replicated=has_replica)
         self.now, self.acks, self.closed = 0, True, 0
+        self.results: dict[type, e.PrimaryEvent] = {}  # they replace the successful ones, by instruction
         self.steps: list[e.Instruction] = []
         replica = {"has_replica": has_replica, "has_memory": has_memory, "replica_epoch": 1 if has_replica else None}
         self.feed(e.HelloAcked(same_process=False, has_image=False, mirrors=mirrors, **replica))
@@ -37,7 +41,7 @@ class Session:
                 self.steps.append(step)
                 if isinstance(step, e.SendPart):
                     events += [e.Sent(step.epoch, step.part), *[e.Acked(step.epoch, step.part)] * self.acks]
-                elif result := self._capture(step):
+                elif result := self.results.get(type(step)) or self._capture(step):
                     events.insert(0, result)
         return self.steps[first:]
 
@@ -207,3 +211,51 @@ def test_earlier_release_is_refused_if_the_memory_cannot_be_replicated() -> None
     session = Session(mirrors=False, replicates_memory=False, memory_problem=NO_ROOM)
     assert session.machine.state is PrimaryState.STOPPING
     assert "Upgrade checkpointd" in str(session.machine.reason)
+
+
+def test_failing_checkpoints_do_not_displace_the_disk_epochs() -> None:
+    session = Session()
+    session.run()
+    session.results[e.Checkpoint] = e.StageFailed("the device state cannot be saved")
+    session.feed(e.MemoryReported(session.attempt))
+    session.run(2 * BASE.stall_timeout_ns)
+    assert {e.Checkpoint, e.ReleaseOutput} <= set(kinds(session.run()))
+    assert session.machine.state is PrimaryState.MIRRORED
+
+
+def test_idle_guest_whose_checkpoints_fail_falls_back_instead_of_ending_the_engine() -> None:
+    session = Session().protect()
+    session.results[e.Checkpoint] = e.StageFailed("the device state cannot be saved")
+    session.run(2 * BASE.stall_timeout_ns)
+    assert session.machine.state is PrimaryState.MIRRORED
+
+
+def test_disk_writes_are_sent_while_a_kept_checkpoint_awaits_its_digests() -> None:
+    session = Session(has_replica=True, has_memory=True)
+    session.feed(e.MemoryReported(session.attempt, has_image=True))
+    session.run()
+    steps = kinds(session.feed(e.CheckpointRequested(Trigger.DISKS_FULL)))
+    assert e.CaptureDisks in steps
+    assert e.CaptureDiskEpoch not in steps
+    session.feed(e.DigestsReceived())
+    session.run()
+    assert session.machine.state is PrimaryState.PROTECTED
+
+
+def test_memory_is_not_freed_while_a_checkpoint_may_still_be_admitted() -> None:
+    session = Session().protect()
+    session.acks = False
+    session.run()
+    session.feed(e.PolicyChanged(replace(session.machine.policy, replicates_memory=False)))
+    assert e.SendMemoryRequest not in kinds(session.run(2000 * MS))
+
+
+def test_first_pass_has_short_parts_and_cleans_the_dirty_log_once_a_second() -> None:
+    session = Session()
+    session.run()
+    session.results[e.Precopy] = e.Staged(0, 0, left=1 << 23, first_pass=True)
+    session.feed(e.MemoryReported(session.attempt))
+    parts = of_kind(e.Precopy, session.run(3000 * MS))
+    assert len(parts) > 30
+    assert all(part.max_scan * COMPARE_NS <= MIRRORED_PART_NS for part in parts)
+    assert sum(not part.skip_log for part in parts) == 3
