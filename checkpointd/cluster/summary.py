@@ -160,7 +160,10 @@ class GuestSummary:
         resyncing = primary and primary.state in _BEFORE_PROTECTION and not primary.peer_lost
         if self.state is GuestState.BLOCKED:
             return bool(resyncing)
-        if self.state is GuestState.MIRRORED and self.detail and self.detail.code in ("memory-sync", "sync-queued"):
+        code = self.detail.code if self.detail else None
+        if self.state is GuestState.MIRRORED and code in ("memory-sync", "sync-queued"):
+            return True
+        if self.moving_to and code == "guest-stopping":  # a move by a reboot
             return True
         return self.state in _IN_PROGRESS or (self.learner is not None and self.learner.state is LearnerState.SYNCING)
 

@@ -150,6 +150,11 @@ class GuestSpec:
         return self.options.get("mode") == "disks"
 
     @property
+    def moves_by_reboot(self) -> bool:
+        """Whether the guest shuts down in order to boot on `move_to`. Only its owner sets both requests."""
+        return self.shutdown is Shutdown.RESTART and self.move_to is not None
+
+    @property
     def is_start_pending(self) -> bool:
         return self.starts_handled < self.starts_requested
 

@@ -25,7 +25,7 @@ from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import requests
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host
-from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util import selector
 from checkpointd.util.definition import Conversion
 from checkpointd.util.domain_info import DomainInfo
@@ -207,7 +207,7 @@ class Operations(Procedure):
             reasons = (f"{each.name}: {each.message} {each.hint}".rstrip() for each in planned.refusals)
             raise UnsupportedGuestError("\n  ".join([f"{info.name} cannot be protected. {UNCHANGED}", *reasons]))
         spec, changes = GuestSpec(info=planned.info, options=options), planned.changes if restart else ()
-        self._require_mode(spec, owner)
+        self._require_mode(survey, spec, owner)
         if changes or planned.restarts:
             self._output.line("\n  ".join([f"Changes on {owner.name}:", *planned.changes]))
             self._output.data["changes"] = list(planned.changes)
@@ -253,7 +253,7 @@ class Operations(Procedure):
         if wanted and wanted.id == spec.preferred_standby and (wanted.drain or wanted.id not in survey.reports):
             wanted = None  # the agents replace it, and may not have done so yet
         if spec.options != guest.spec.options:
-            self._require_mode(spec, survey.owner(uuid))
+            self._require_mode(survey, spec, survey.owner(uuid))
             if survey.guest(uuid).primary:
                 self._require_reloadable(spec, survey.owner(uuid))
         needs_standby = guest.record.standby is None and spec.desired is Desired.RUNNING
@@ -303,8 +303,13 @@ class Operations(Procedure):
                     f"The options of {guest.name} are stored, but not in effect. {problem or guest.detail}"
                 )
 
-    def _require_mode(self, spec: GuestSpec, owner: Host) -> None:
-        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode."""
+    def _require_mode(self, survey: Survey, spec: GuestSpec, owner: Host) -> None:
+        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode, here or after a failover."""
+        outdated = sorted(host.name for host in survey.hosts_up if not survey.reports[host.id].mirrors)
+        if spec.mirrors_only and outdated:
+            raise UnsupportedGuestError(
+                f"The release of checkpointd on {' and '.join(outdated)} has no --mode disks. {UNCHANGED} Upgrade it."
+            )
         if spec.options.get("mode") != "colo":
             return
         try:
@@ -476,10 +481,19 @@ class Operations(Procedure):
                 f"{owner.name} cannot receive the request through etcd. {UNCHANGED} Run `checkpointd switchover "
                 f"{shlex.quote(spec.name)}` on {owner.name}."
             )
+        self._name_reboot(survey, uuid, target.id)
         self._output.plan(f"move {spec.name} from {owner.name} to {target.name}")
         prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target)
         self._update(survey, uuid, lifecycle.move(spec, target.id), prepared)
         return spec.info, owner, target
+
+    def _name_reboot(self, survey: Survey, uuid: str, target: HostId | None) -> None:
+        """Warn if the move of a running guest to `target` will be a shutdown and a boot."""
+        guest = survey.state.guests[uuid]
+        engine, name = survey.report(guest.record.owner, uuid).engine, guest.spec.name
+        if engine and (reason := lifecycle.reboot_reason(guest.spec, engine, survey.reports.get(target or ""))):
+            self._output.data.setdefault("reboots", []).append(name)
+            self._output.warn(f"{name} cannot move live, so it is shut down, and booted again. {reason.message}")
 
     def _move_stopped(self, survey: Survey, uuid: str, owner: Host, target: Host | None) -> Host:
         """Request the move of a stopped guest to `target`, by default its standby, and return that host. The owner may

@@ -63,8 +63,14 @@ class Maintenance(Operations):
             self._output.line(f"The drain cannot complete until two hosts besides {name} are up and undrained.")
         for guest in owned:
             self._warn_of_added_disks(survey.state.guests[guest.uuid].spec, host)
+        self._name_reboots(survey, host)
         self._set_drain(survey, host, Drain.BOTH if host.is_shutting_down else Drain.OPERATOR)
         self._await_drained(survey, host, protected=has_third_host)
+
+    def _name_reboots(self, survey: Survey, host: Host) -> None:
+        for uuid in survey.guests_on(host.id):
+            if (record := survey.state.guests[uuid].record).owner == host.id:
+                self._name_reboot(survey, uuid, record.standby)
 
     def _await_drained(self, before: Survey, host: Host, *, protected: bool) -> None:
         """Wait until all guests have left a host. With `protected`, also until all are protected at the same time."""
@@ -110,6 +116,7 @@ class Maintenance(Operations):
         if (host := survey.state.hosts.get(self._client.host)) is None:
             return
         owned = _owned(survey, host)
+        self._name_reboots(survey, host)
         self._output.plan(None if host.is_shutting_down else f"drain {host.name}")
         while True:
             systemd.notify(systemd.extend_timeout(STALL_LIMIT))
@@ -335,7 +342,7 @@ def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool
         can_start = guest.host != host.name and guest.host in guest.copies
         return f"{guest.name} is stopped, and can start on {guest.host}." if can_start and not protected else None
     if has_left and guest.is_at_level:
-        return f"{guest.name} is {guest.state} by {guest.standby}."
+        return f"{guest.name} is {guest.level} by {guest.standby}."
     if has_left and not protected and survey.is_running(guest.uuid):
         return f"{guest.name} runs on {guest.host}, unprotected."
     return None

@@ -74,7 +74,7 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
         case a.ResumeGuest():
             text = "resuming its domain"
         case a.ClaimWithoutMemory(term=term):
-            text = f"claiming it to boot it from the disks here, because the owner of term {term} has lost it"
+            text = f"claiming it to boot it from the disks here, because the owner of term {term} no longer runs it"
         case a.Claim(term=term):
             text = f"claiming it from the unreachable owner of term {term}"
         case a.Promote(record=record):

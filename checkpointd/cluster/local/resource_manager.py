@@ -44,7 +44,7 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.failure import last_exit
 from checkpointd.daemon.registry import DaemonEntry
-from checkpointd.daemon.states import PrimaryState, SecondaryState
+from checkpointd.daemon.states import CLAIMABLE, PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, LearnerStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.daemon.units import parse_size
 from checkpointd.devices.block.tracking.write_evidence import Extents
@@ -167,6 +167,15 @@ class _Daemons:
             state=_REPLICA_STATES[status.state], term=status.term, handover=status.handover, not_ready=status.not_ready
         )
         return _with_evidence(report, status)
+
+    @property
+    def memory_balance(self) -> int:
+        """The bytes to add to the host's free memory: retained memory can be freed, and a guest without a checkpoint
+        here needs the rest of its memory for its sync or its boot.
+        """
+        waiting = (each for each in self.replicas.values() if each.state in (SecondaryState.SYNCING, *CLAIMABLE))
+        lacking = (each for each in waiting if each.copy_to_promote in (None, "disks"))
+        return sum(self.retained.values()) - sum(max(0, each.reserved_bytes - each.replica_bytes) for each in lacking)
 
     def learner(self, uuid: str) -> LearnerStatus | None:
         status = self.primaries.get(uuid)
@@ -313,7 +322,7 @@ class LocalHost:
             mirrors=True,
             poweroff_announced=poweroff.is_announced(self._run_dir),
             powering_off=poweroff.has_begun(self._run_dir),
-            free_memory=(free_memory + sum(daemons.retained.values())) // MEMORY_STEP * MEMORY_STEP,
+            free_memory=max(0, free_memory + daemons.memory_balance) // MEMORY_STEP * MEMORY_STEP,
             cpu=str(self._cpu) if self._cpu and self._cpu.features else "",
             guests=guests,
             state_problem=daemons.state_problem,
@@ -903,7 +912,7 @@ class LocalHost:
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
-        info = _as_remote(spec.info.for_boot() if spec.desired is Desired.STOPPED else spec.info)
+        info = _as_remote(spec.info.for_boot() if spec.desired is Desired.STOPPED or spec.mirrors_only else spec.info)
         try:
             if problem := self._check_vacant(info, owner) or self._check_uplinks(info):
                 return problem
@@ -939,7 +948,8 @@ class LocalHost:
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
-        info, readiness = _as_remote(spec.info), self._readiness(other_cpus)
+        info = _as_remote(spec.info.for_boot() if spec.mirrors_only else spec.info)
+        readiness = self._readiness(other_cpus)
         problem = self._check_vacant(info, owner) or self.records.load(info.uuid).conflict
         problems = self._check_uplinks(info), problem or self._volume_check.problem(self.hypervisor, info)
         results = [refused("peer", each.code, each.message, each.hint, RefusedError) for each in problems if each]

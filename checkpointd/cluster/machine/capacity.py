@@ -1,6 +1,7 @@
 """Predicts whether every guest would get a standby again after the loss of one host. Pure.
 
-Only memory counts. The failover itself needs none, because the guest continues in its replica's memory.
+Only memory counts. The failover itself needs none, because the guest continues in its replica's memory, or boots in
+the room that its standby has reserved.
 """
 
 from __future__ import annotations

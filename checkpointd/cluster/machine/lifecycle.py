@@ -5,6 +5,7 @@ A command makes its request with one write, and the guest's owner completes or c
     start                starts_requested  -> the domain is found running, or is booted -> starts_handled
     stop                 shutdown=STOP     -> the domain ends -> a term of a stopped guest (stopped.py)
     configure --restart  shutdown=RESTART  -> the domain ends -> no standby -> boot with `change` -> `info` is updated
+    a move by a reboot   the same, and move_to -> the domain ends -> the standby claims the guest, and boots it
 
 `desired` stays RUNNING until the domain has ended, so the guest is protected while it shuts down. The request stays
 until no standby can resume it, so it also applies after a failover at the last moment.
@@ -16,8 +17,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from checkpointd.cluster.machine import problems
+from checkpointd.cluster.reports import EngineReport, HostReport
 from checkpointd.ha.schema import Change, Desired, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId
+from checkpointd.util.cpu_policy import CpuPolicy
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
 
@@ -66,6 +69,17 @@ def move(spec: GuestSpec, target: HostId) -> GuestSpec:
     so that `undrain --return-guests` does not undo the operator's move.
     """
     return replace(spec, move_to=target, drained_from=target if spec.drained_from == target else None)
+
+
+def reboot_reason(spec: GuestSpec, engine: EngineReport | None, target: HostReport | None) -> Problem | None:
+    """Return why a planned move to the host of `target` reboots a running guest; None if that move is live. The owner
+    and the commands both use this, so that a command can name the reboot in advance.
+    """
+    if engine and engine.memory_problem:
+        return engine.memory_problem
+    ours, theirs = spec.info.cpu, CpuPolicy.parse(target.cpu if target else "")
+    differs = ours.features and theirs.features and (ours.vendor != theirs.vendor or not ours.fits(theirs))
+    return problems.CPU_DIFFERS if spec.mirrors_only and differs else None
 
 
 def returns_to(guest: Guest, host: HostId) -> bool:

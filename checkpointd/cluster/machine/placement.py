@@ -28,7 +28,7 @@ LINK_RATE: Final = 100_000_000  # bytes/s that a sync is assumed to reach: 1 Gb/
 
 
 def memory_bytes(spec: GuestSpec) -> int:
-    """Return the size of a replica's memory."""
+    """Return the size of a replica's memory. A standby without one reserves as much for the guest's boot."""
     return spec.info.max_pages * PAGE_BYTES
 
 
@@ -146,6 +146,9 @@ class Placement:
         report = self._host_report(host)
         if report is None or self._view.cluster.hosts[host].is_shutting_down:
             return False
+        guest = self._view.cluster.guests.get(uuid)
+        if guest and guest.spec.desired is not Desired.UNMANAGED and guest.spec.mirrors_only and not report.mirrors:
+            return False  # after a failover, its primary would refuse that mode
         return report.can_be_standby and not self.report(host, uuid).overdue
 
     def _has_domain(self, host: HostId, uuid: str) -> bool:
@@ -156,7 +159,8 @@ class Placement:
         counts against its standby's capacity, so that a guest whose owner is down does not keep others waiting.
         """
         report = self.report(owner, uuid)
-        starting = report.engine is None or report.engine.state in (EngineState.UNRESPONSIVE, EngineState.SYNCING)
+        syncing = EngineState.UNRESPONSIVE, EngineState.SYNCING, EngineState.MIRRORED
+        starting = report.engine is None or report.engine.state in syncing
         return report.domain is DomainState.RUNNING and starting
 
     def _members(self, host: HostId) -> HostMembers:

@@ -465,9 +465,8 @@ class _GuestStep:
                 return None
             if replica and replica.state is ReplicaState.STANDBY and not self._has_lasted("old status", PEER_GRACE):
                 return None  # it was read before the claim, so it does not show whether that has followed a handover
-            return self._compare_and_swap(
-                self.view.host, None, Cause.SWITCHOVER if replica and replica.handover else Cause.FAILOVER
-            )
+            is_planned = (replica is not None and replica.handover) or self._has_shut_down_to_move()
+            return self._compare_and_swap(self.view.host, None, Cause.SWITCHOVER if is_planned else Cause.FAILOVER)
         if replica is None:
             return self._claim_without_memory()
         if replica.term != self.record.term:
@@ -481,8 +480,8 @@ class _GuestStep:
 
     def _claim_without_memory(self) -> a.Action | None:
         """Return a claim to boot the guest from this standby's disks, for want of a replica of its memory. The disks
-        must have every confirmed write. The owner must be unreachable, have lost the guest or its storage, or be unable
-        to replace an engine that has failed. Otherwise None.
+        must have every confirmed write. The owner must be unreachable, have lost the guest or its storage, be unable
+        to replace an engine that has failed, or have shut the guest down for a move. Otherwise None.
         """
         if not self.local.up_to_date or self.spec.desired is not Desired.RUNNING or self.is_shutting_down:
             return None
@@ -496,11 +495,18 @@ class _GuestStep:
             is_lost |= self._has_lasted("owner without storage", STORAGE_LIMIT)
         if owner and owner.output_blocked and not owner.responsive_engine:
             is_lost |= self._has_lasted("owner without an engine", PROCESS_LIMIT)
-        is_due = is_lost and self.view.local.secondary_ready  # which a won claim needs
+        is_due = (is_lost or self._has_shut_down_to_move()) and self.view.local.secondary_ready  # a won claim needs it
         required = None
         if owner:
             required = owner.position.number if owner.position and owner.position.term == self.record.term else 0
         return a.ClaimWithoutMemory(self.uuid, self.record.term, self.spec, required) if is_due else None
+
+    def _has_shut_down_to_move(self) -> bool:
+        """Return whether the guest is to move here by a reboot, and its owner reports that it has ended there."""
+        owner = self._report_of(self.record.owner) or NO_REPORT
+        has_ended = owner.domain is DomainState.ABSENT and owner.engine is None
+        is_recent = owner.stored is not None and owner.stored.record == self.record
+        return self.spec.moves_by_reboot and self.spec.move_to == self.view.host and has_ended and is_recent
 
     def _as_other_host(self) -> a.Action | None:
         local = self.local
@@ -796,11 +802,14 @@ class _GuestStep:
         if self.is_shutting_down and lifecycle.is_to_run(spec):
             return None  # the host's shutdown has ended the guest, which is to run again afterwards
         is_requested = local.end is not EndReason.POWEROFF or self.now >= self.memory.poweroff_until
-        ended = local.permitted and local.end in _REQUESTED_ENDS and is_requested
+        # If the secondary fails to boot a mirrored guest, the toolstack destroys the domain as an operator would.
+        has_failed = local.replica is not None and local.replica.state is ReplicaState.FAILED
+        ended = local.permitted and local.end in _REQUESTED_ENDS and is_requested and not has_failed
         if ended and spec.ended is None:
             return self._write_spec(replace(lifecycle.ended(spec, local.end), learner=None, move_term=0))
         if spec.move_to and self.view.quorum and (spec.desired is Desired.STOPPED or self.record.standby is None):
-            self.memory.switchover.fail(self.now, problems.switchover_failed(problems.NOT_RUNNING))
+            if spec.move_to != self.view.host:
+                self.memory.switchover.fail(self.now, problems.switchover_failed(problems.NOT_RUNNING))
             return self._write_spec(replace(spec, move_to=None))
         if self._is_engine_finishing():
             return None
@@ -815,9 +824,17 @@ class _GuestStep:
             return self._blocked(self.obstacle or problems.AWAITING_FAILOVER)
         if self.record.standby and self._has_better_copy(self.record.standby):  # a new term would outdate it
             return self._blocked(problems.REPLICA_KEPT)
+        if spec.moves_by_reboot and self._awaits_claim():
+            return self._blocked(self.obstacle)
         if spec.shutdown:
             return self._complete_stop()
         return None if self._is_restart_delayed() else self._boot()
+
+    def _awaits_claim(self) -> bool:
+        """Return whether to leave a guest that has shut down for a move to its standby, instead of booting it here."""
+        report = self._report_of(self.record.standby) if self.record.standby else None
+        limit = PROCESS_LIMIT if report and report.up_to_date else PEER_GRACE
+        return not self._has_lasted_with_quorum("shut down to move", limit)
 
     def _complete_stop(self) -> a.Action | None:
         """Return the next action for a guest that has shut down: remove the standby from its term record, so that no
@@ -1001,7 +1018,8 @@ class _GuestStep:
         if standby is None or not (engine.mode == "disks" or is_raised):
             return False
         is_next = self.spec.move_to == standby.id or self.spec.move_term == self.record.term or self.is_shutting_down
-        return is_next and self._is_move_due(standby) and not (engine.memory_problem or self.powering_off)
+        is_live = not lifecycle.reboot_reason(self.spec, engine, self.view.peers.get(standby.id))
+        return is_next and is_live and self._is_move_due(standby) and not (self.spec.shutdown or self.powering_off)
 
     def _is_reboot_blocked(self, standby: HostId) -> bool:
         """Return whether a reboot seems to wait at the start gate, which needs a reply from the standby."""
@@ -1112,7 +1130,8 @@ class _GuestStep:
                 return None
             return self._blocked(problems.PAUSED if self.local.domain is DomainState.PAUSED else self.obstacle)
         if target and self._is_unavailable(target):
-            memory.move_failure = problems.target_unavailable(self._name_of(target))
+            refusal = self.local.engine.memory_refusal if self.local.engine and target == self.record.standby else None
+            memory.move_failure = refusal or problems.target_unavailable(self._name_of(target))
             return self._update_spec()
         choice = self.choice
         decision = choice.decide() or (self._switch_over(standby) if standby else None) or choice.release()
@@ -1124,13 +1143,21 @@ class _GuestStep:
         return self._compare_and_swap(self.view.host, decision.host, Cause.STANDBY)
 
     def _is_unavailable(self, target: HostId) -> bool:
-        if target == self.record.standby and self.local.engine and self.local.engine.backs_off:
+        if target == self.record.standby and self._cannot_replicate_memory():
             return True  # otherwise the move would return the guest to this standby after each replacement
         is_candidate = any(host.id == target for host in self.step.placement.candidates(self.uuid))
         return not is_candidate and self._has_lasted_with_quorum("target unavailable", PEER_GRACE)
 
+    def _cannot_replicate_memory(self) -> bool:
+        """Return whether the standby is too slow for the guest, or has refused its memory for PEER_GRACE."""
+        engine = self.local.engine
+        is_refused = engine is not None and engine.memory_refusal is not None
+        return (is_refused and self._has_lasted("memory refused", PEER_GRACE)) or bool(engine and engine.backs_off)
+
     def _switch_over(self, standby: Host) -> a.Action | None:
-        """Hand a protected guest over to its standby, on request, for a drain, or to renew its device model."""
+        """Move the guest to its standby, on request, for a drain, or to renew its device model. A mirrored guest is
+        handed over once it is protected. If it cannot be, it is shut down, and the standby boots it.
+        """
         engine, target = self.local.engine, self.spec.move_to
         is_due = self._is_move_due(standby)
         renews = not (is_due or target or standby.drain) and self._may_renew_device_model(standby.id)
@@ -1146,9 +1173,12 @@ class _GuestStep:
                 return None
             if (action := self.choice.request_turn()) or not self.choice.has_turn:
                 return action
-        if engine.state is EngineState.MIRRORED:  # its memory is synced first
-            return None
-        return a.StartSwitchover(self.uuid, renews_device_model=renews, urgent=self.is_shutting_down)
+        if engine.state is EngineState.PROTECTED:
+            return a.StartSwitchover(self.uuid, renews_device_model=renews, urgent=self.is_shutting_down)
+        reboots = lifecycle.reboot_reason(self.spec, engine, self.view.peers[standby.id]) is not None
+        # Nobody was told of this reboot, but the guest would otherwise go down with the host.
+        reboots |= self.is_shutting_down and self._cannot_replicate_memory()
+        return self._write_spec(replace(self.spec, shutdown=Shutdown.RESTART, move_to=standby.id)) if reboots else None
 
     def _is_move_due(self, standby: Host) -> bool:
         """Return whether a request or a drain asks for the guest to move to its present standby."""

@@ -48,6 +48,7 @@ RETRY_SLOW: Final = 60 * MINUTE
 MOVE_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
 # The same between two changes to another zone. Each costs a sync of memory, and so does each new failure of that host.
 ZONE_HOLD_DOWN: Final = 10 * MINUTE, 24 * 60 * MINUTE
+_CANNOT_RESUME: Final = ("cpu-features-missing", "peer-version-older", "peer-machine-differs")  # a boot is unaffected
 
 
 @dataclass(frozen=True, slots=True)
@@ -557,7 +558,7 @@ class StandbyChoice:
         """
         # An action that awaits a new read of etcd is repeated, although its reservation has changed the order.
         if pending := next((host for host in hosts if host.id == self.memory.chosen), None):
-            return a.PrepareStandby(self.uuid, self.spec, pending)
+            return self._request(pending)
         self.memory.chosen, self.memory.prepared = None, False
         if not hosts:
             return None
@@ -565,12 +566,25 @@ class StandbyChoice:
             if self._cost(host) <= self._cost(hosts[0]) and self.placement.has_capacity(host.id, self.uuid):
                 self.memory.chosen = host.id
                 self.placement.reserve(host.id, self.spec)
-                return a.PrepareStandby(self.uuid, self.spec, host)
+                return self._request(host)
             if host.id == self.spec.preferred_standby:
                 break
         if self.record.standby is None:
             self.problem = problems.SYNC_QUEUED
         return None
+
+    def _request(self, host: Host) -> a.Action:
+        """Return the action that asks `host` to accept the guest. If all candidates have refused a guest that has no
+        standby, one that could not resume it is asked only to mirror it.
+        """
+        spec, failure = self.spec, self.memory.failures.get(host.id)
+        could_boot = failure and failure.problem and failure.problem.code in _CANNOT_RESUME
+        is_needed = self.record.standby is None and all(
+            map(self._has_failed_recently, self.placement.candidates(self.uuid))
+        )
+        if could_boot and is_needed and spec.info.disks and self.view.peers[host.id].mirrors:
+            spec = replace(spec, options={**spec.options, "mode": "disks"})
+        return a.PrepareStandby(self.uuid, spec, host)
 
     def refusal(self) -> Problem | None:
         """Return one reason why a host that is up cannot be the guest's standby; None if none is known."""

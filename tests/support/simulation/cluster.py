@@ -396,6 +396,7 @@ class ClusterHost(Host):
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
             secondary_ready=ready,
+            mirrors=True,
             poweroff_announced=self.poweroff_announced,
             powering_off=self.powering_off,
             guests={UUID: guest} if guest.stored or domain else {},

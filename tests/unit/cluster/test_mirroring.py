@@ -7,17 +7,49 @@ from typing import Any
 
 import pytest
 
+from checkpointd.cluster.local.resource_manager import _Daemons
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import replacement
+from checkpointd.cluster.machine import lifecycle, replacement
+from checkpointd.cluster.machine import reconciler as r
+from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.machine.reconciler import Reconciler
-from checkpointd.cluster.reports import EngineReport, EngineState, GuestReport, HostReport, ReplicaReport, ReplicaState
-from checkpointd.daemon.states import GuestState
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+    StoredRecord,
+)
+from checkpointd.cluster.summary import EtcdSummary, GuestSummary, summarize
+from checkpointd.daemon.states import GuestState, SecondaryState
+from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.units import SECOND
-from checkpointd.ha.schema import Drain, GuestSpec
+from checkpointd.ha.schema import Drain, GuestSpec, Shutdown
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
+from checkpointd.util.cpu_policy import CpuPolicy
+from checkpointd.util.domain_info import EndReason
 from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem
-from tests.unit.cluster.machine.test_reconciler import PAIRED, SPEC, UUID, A, B, C, drained, first_action, view
+from tests.support.fakes.etcd_members import ELSEWHERE
+from tests.unit.cluster.machine.test_reconciler import (
+    ALONE,
+    GIB,
+    PAIRED,
+    SPEC,
+    UUID,
+    WON,
+    A,
+    B,
+    C,
+    drained,
+    first_action,
+    view,
+    with_peer,
+)
 
 DISKS = {"mode": "disks"}
 REMUS_SPEC = replace(SPEC, info=replace(SPEC.info, disks={"xvda": 1 << 30}))
@@ -27,6 +59,8 @@ AT_LEVEL = replace(MIRRORED, mode="disks", options=DISKS)
 RAISED = replace(MIRRORED, options={"mode": "remus"})
 MIRROR = ReplicaReport(state=ReplicaState.STANDBY, term=5, guest_state=GuestState.MIRRORED, fitness=FIT)
 NO_CPU = Problem("cpu-features-missing", "The secondary lacks a CPU feature.")
+PV = replace(AT_LEVEL, memory_problem=Problem("unsupported-guest", "It is a PV guest."))
+REBOOTING = replace(DISKS_SPEC, shutdown=Shutdown.RESTART, move_to=B.id)
 
 
 def mirrored(spec: GuestSpec, engine: EngineReport, **local: Any) -> a.View:
@@ -120,3 +154,169 @@ def test_poweroff_shuts_the_guest_down_during_the_sync_of_its_memory() -> None:
     current = drained(mirrored(replace(DISKS_SPEC, drained_from=A.id), RAISED), A, Drain.SHUTDOWN)
     current = replace(current, local=replace(current.local, powering_off=True))
     assert first_action(current) == (a.ShutDownGuest(UUID), 0)
+
+
+def test_switchover_fails_once_the_standby_has_refused_the_memory_for_a_while() -> None:
+    spec, reconciler = replace(DISKS_SPEC, move_to=B.id), Reconciler()
+    current = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU))
+    assert first_action(current, reconciler) == (a.UpdateSpec(UUID, spec, DISKS_SPEC), r.PEER_GRACE)
+    assert NO_CPU.message in str(reconciler.problem(UUID))
+
+
+# -------------------------------------------------------------------- a move by a reboot
+
+
+def test_guest_whose_memory_cannot_be_replicated_is_shut_down_for_a_switchover() -> None:
+    spec = replace(DISKS_SPEC, move_to=B.id)
+    assert first_action(mirrored(spec, PV)) == (a.UpdateSpec(UUID, spec, REBOOTING), 0)
+    assert first_action(mirrored(REBOOTING, PV)) == (a.ShutDownGuest(UUID), 0)
+
+
+def test_drain_reboots_a_guest_only_in_its_turn() -> None:
+    spec = replace(DISKS_SPEC, drained_from=A.id)
+    turn = replace(spec, move_term=5)
+    assert first_action(drained(mirrored(spec, PV), A))[0] == a.UpdateSpec(UUID, spec, turn)
+    expected = replace(turn, shutdown=Shutdown.RESTART, move_to=B.id)
+    assert first_action(drained(mirrored(turn, PV), A))[0] == a.UpdateSpec(UUID, turn, expected)
+
+
+def test_only_a_guest_in_mode_disks_reboots_for_another_cpu() -> None:
+    ours, older = (CpuPolicy((features,), (1,), (1,), vendor=1) for features in (3, 1))
+    info = REMUS_SPEC.info.requiring(ours, None)
+
+    def reboots(spec: GuestSpec, cpu: object) -> bool:
+        return lifecycle.reboot_reason(replace(spec, info=info), MIRRORED, HostReport(cpu=str(cpu))) is not None
+
+    assert [reboots(DISKS_SPEC, cpu) for cpu in (ours, "", older, replace(ours, vendor=2))] == [0, 0, 1, 1]
+    assert not reboots(REMUS_SPEC, older)
+
+
+def test_refused_memory_reboots_the_guest_only_if_its_host_shuts_down() -> None:
+    spec = replace(DISKS_SPEC, drained_from=A.id, move_term=5)
+    current, reconciler = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU)), Reconciler()
+    assert [reconciler.step(drained(current, A), now * SECOND) for now in (0, 3600)] == [[], []]
+    expected = a.UpdateSpec(UUID, spec, replace(spec, shutdown=Shutdown.RESTART, move_to=B.id))
+    assert first_action(drained(current, A, Drain.SHUTDOWN)) == (expected, r.PEER_GRACE)
+
+
+@pytest.mark.parametrize(("up_to_date", "limit"), [(True, r.PROCESS_LIMIT), (False, r.PEER_GRACE)])
+def test_owner_boots_the_guest_itself_only_if_the_standby_does_not_claim_it(*, up_to_date: bool, limit: int) -> None:
+    spec = replace(REBOOTING, ended=EndReason.POWEROFF)
+    current = view(PAIRED, spec, domain=DomainState.ABSENT, end=EndReason.POWEROFF)
+    assert first_action(with_peer(current, B, up_to_date=up_to_date)) == (a.StoreIntent(UUID, 6), limit)
+
+
+def test_standby_claims_the_guest_once_its_owner_has_sent_the_last_writes() -> None:
+    def standby(spec: GuestSpec = REBOOTING, intent: int = 0, **owner: Any) -> a.View:
+        current = view(PAIRED, spec, host=B, intent=intent, up_to_date=True)
+        return with_peer(current, A, **{"stored": StoredRecord(A.id, PAIRED), "permitted": True, **owner})
+
+    for early in (standby(domain=DomainState.RUNNING), standby(engine=PV), standby(replace(REBOOTING, move_to=None))):
+        assert Reconciler().step(early, 0) == []
+    assert first_action(standby()) == (a.ClaimWithoutMemory(UUID, 5, REBOOTING, 0), 0)
+    assert first_action(standby(intent=6))[0] == a.CompareAndSwap(UUID, PAIRED, replace(WON, cause=Cause.SWITCHOVER))
+
+
+def test_new_owner_clears_both_requests_without_reporting_a_failure() -> None:
+    record, reconciler, spec = TermRecord(7, B.id, None, Cause.BOOT), Reconciler(), REBOOTING
+    while isinstance(
+        action := first_action(view(record, spec, host=B, domain=DomainState.ABSENT), reconciler)[0], a.UpdateSpec
+    ):
+        spec = action.new
+    assert (action, reconciler.problem(UUID)) == (a.BootGuest(UUID, DISKS_SPEC), None)
+    reconciler.step(view(record, spec, host=B), 0)
+    assert "switchover" not in str(reconciler.problem(UUID))
+
+
+# -------------------------------------------------------------------- failover
+
+
+@pytest.mark.parametrize("end", [None, EndReason.DESTROYED])
+def test_agent_boots_the_guest_after_the_secondary_has_failed_to(end: EndReason | None) -> None:
+    failed = ReplicaReport(state=ReplicaState.FAILED, term=6)
+    current = view(WON, DISKS_SPEC, host=B, intent=7, domain=DomainState.ABSENT, end=end, replica=failed)
+    assert first_action(current) == (a.CompareAndSwap(UUID, WON, WON.next(B.id, None, Cause.BOOT)), 0)
+
+
+# -------------------------------------------------------------------- placement
+
+
+@pytest.mark.parametrize(
+    ("state", "copy", "allocated", "reserved"),
+    [
+        (SecondaryState.SYNCING, None, 0, GIB),
+        (SecondaryState.STANDBY, "disks", 0, GIB),
+        (SecondaryState.STANDBY, "disks", GIB // 4, 3 * GIB // 4),
+        (SecondaryState.STANDBY, "checkpoint", GIB, 0),
+        (SecondaryState.ACTIVE, None, 0, 0),
+    ],
+)
+def test_standby_reserves_the_memory_that_it_has_not_allocated(
+    state: SecondaryState, copy: str | None, allocated: int, reserved: int
+) -> None:
+    status = ReplicaStatus(
+        uuid=UUID, state=state, since=0, copy_to_promote=copy, reserved_bytes=GIB, replica_bytes=allocated
+    )
+    assert _Daemons(primaries={}, is_secondary_unresponsive=False, replicas={UUID: status}).memory_balance == -reserved
+
+
+def test_placement_reserves_the_memory_only_until_the_standby_does() -> None:
+    current = mirrored(DISKS_SPEC, AT_LEVEL)
+    assert Placement(current).free_memory(B.id) == current.peers[B.id].free_memory
+    assert Placement(with_peer(current, B)).free_memory(B.id) == current.peers[B.id].free_memory - GIB
+
+
+def alone(spec: GuestSpec, *mirroring: str) -> a.View:
+    current = view(ALONE, spec)
+    return replace(current, peers={id_: replace(it, mirrors=id_ in mirroring) for id_, it in current.peers.items()})
+
+
+def test_host_of_an_earlier_release_is_no_candidate_in_mode_disks() -> None:
+    assert Placement(alone(DISKS_SPEC, C.id)).candidates(UUID) == [C]
+    assert Placement(alone(REMUS_SPEC, C.id)).candidates(UUID) == [B, C]
+
+
+def test_guest_that_no_host_can_resume_is_at_least_mirrored() -> None:
+    reconciler, current, now = Reconciler(), alone(REMUS_SPEC, B.id, C.id), 0
+    for host in (B, C):
+        action, now = first_action(current, reconciler, now)
+        assert action == a.PrepareStandby(UUID, REMUS_SPEC, host)
+        reconciler.completed(action, NO_CPU, now)
+    action, now = first_action(current, reconciler, now)
+    assert action == a.PrepareStandby(UUID, DISKS_SPEC, B)
+    reconciler.completed(action, None, now)
+    assert reconciler.step(current, now) == [a.StoreIntent(UUID, 6)]
+
+
+# -------------------------------------------------------------------- the summary
+
+
+def summary_of(spec: GuestSpec, engine: EngineReport) -> GuestSummary:
+    current = mirrored(spec, engine)
+    reports = {id_: replace(it, etcd_members=ELSEWHERE) for id_, it in {**current.peers, A.id: current.local}.items()}
+    return summarize(current.cluster, reports, EtcdSummary(quorum=True)).guests[0]
+
+
+@pytest.mark.parametrize(
+    ("spec", "engine", "is_safe"),
+    [
+        (DISKS_SPEC, AT_LEVEL, True),
+        (DISKS_SPEC, RAISED, True),
+        (REMUS_SPEC, replace(AT_LEVEL, options={}), True),  # the mode is from the host's configuration file
+        (REMUS_SPEC, MIRRORED, False),
+    ],
+)
+def test_mirrored_guest_is_safe_only_at_its_chosen_level(
+    spec: GuestSpec, engine: EngineReport, *, is_safe: bool
+) -> None:
+    guest = summary_of(spec, engine)
+    assert (guest.state, guest.is_safe, guest.can_move) == (GuestState.MIRRORED, is_safe, True)
+
+
+@pytest.mark.parametrize(("problem", "expected"), [(Problem("memory-sync", "It is synced."), True), (NO_CPU, False)])
+def test_command_keeps_waiting_only_while_the_memory_is_synced(problem: Problem, *, expected: bool) -> None:
+    assert summary_of(REMUS_SPEC, replace(MIRRORED, problem=problem)).is_progressing is expected
+
+
+def test_shutdown_for_a_move_counts_as_progress() -> None:
+    assert summary_of(REBOOTING, PV).is_progressing

@@ -52,7 +52,7 @@ from checkpointd.primary.machine.problems import volume_path_changed
 from checkpointd.util import codec, selector
 from checkpointd.util.definition import Conversion, Definition
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
+from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UnsupportedGuestError, UsageError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
@@ -83,6 +83,8 @@ class FakeAgent:
         self.has_volumes = True
         self.etcd_problem: Problem | None = None
         self.members = ELSEWHERE
+        self.mirrors = True
+        self.memory_problem: Problem | None = None
         keys = KeyStore(self.state_dir / "keys").own()
         handlers: Handlers = {
             requests.Report: lambda known: self.report(),
@@ -162,7 +164,11 @@ class FakeAgent:
     def report(self) -> HostReport:
         guests = {uuid: self._report_of(guest) for uuid, guest in self.cluster.state.guests.items()}
         return HostReport(
-            secondary_ready=True, guests=guests, etcd_problem=self.etcd_problem, etcd_members=self.members
+            secondary_ready=True,
+            mirrors=self.mirrors,
+            guests=guests,
+            etcd_problem=self.etcd_problem,
+            etcd_members=self.members,
         )
 
     def _report_of(self, guest: Guest) -> GuestReport:
@@ -171,11 +177,11 @@ class FakeAgent:
         report = GuestReport(stored=stored, has_volumes=self.has_volumes)
         if record.owner == self.host.id and desired is not Desired.STOPPED:
             state = EngineState.SYNCING if self.cluster.monotonic() < self.cluster.late_until else EngineState.PROTECTED
-            engine = EngineReport(state=state, term=record.term) if record.standby else None
+            engine = EngineReport(state=state, term=record.term, memory_problem=self.memory_problem)
             return replace(
                 report,
                 domain=DomainState.RUNNING,
-                engine=engine,
+                engine=engine if record.standby else None,
                 learner=self.cluster.learner,
                 problem=self.cluster.problem,
                 last_failure=self.cluster.last_failure,
@@ -846,6 +852,21 @@ def test_switchover_moves_a_guest_whose_volume_path_has_changed(
     problem = volume_path_changed({"xvda": "/dev/vg/web"})
     code, output = protected.run("switchover web")
     assert (code, "web now runs on beta" in output) == (0, True), output
+
+
+@pytest.mark.parametrize("command", ["switchover web", "drain alpha"])
+def test_move_names_a_reboot_in_advance(protected: FakeCluster, command: str) -> None:
+    assert "cannot move live" not in protected.run(f"{command} --dry-run")[1]
+    protected.alpha.memory_problem = Problem("unsupported-guest", "It is a PV guest.")
+    before = protected.store.read()
+    code, output = protected.run(f"{command} --dry-run")
+    assert (code, protected.store.read()) == (0, before)
+    assert "web cannot move live, so it is shut down, and booted again. It is a PV guest." in output
+
+
+def test_mode_disks_is_refused_while_a_host_has_an_earlier_release(protected: FakeCluster) -> None:
+    protected.gamma.mirrors = False
+    protected.refuses("protect web --mode disks", UnsupportedGuestError.exit_code, "on gamma has no --mode disks")
 
 
 def test_switchover_waits_for_a_late_checkpoint_but_not_for_a_long_sync(protected: FakeCluster) -> None:
