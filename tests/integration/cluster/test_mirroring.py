@@ -5,11 +5,11 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
 
-from checkpointd.util import failpoints
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import COMMAND_LIMIT
@@ -57,7 +57,7 @@ def await_mirrored(observer: ClusterHost, owner: str) -> None:
 def test_standby_boots_a_mirrored_guest_without_a_command(
     directory: Path, monkeypatch: pytest.MonkeyPatch, faults: str
 ) -> None:
-    monkeypatch.setenv(failpoints.ENVIRONMENT, faults)
+    monkeypatch.setattr(ClusterHost, "start", partialmethod(ClusterHost.start, faults=faults))
     with ClusterRig(directory, ("alpha", "beta"), members=1) as rig, closing(mirror(rig.hosts["alpha"])) as transport:
         alpha, beta = rig.hosts.values()
         write_keys(transport)
