@@ -86,7 +86,8 @@ def test_partial_failures_keep_the_promise(mode: str) -> None:
         for seed in run.rounds(itertools.count(run.options.seed)):
             with run.round(seed):
                 counts = check_round(mode, seed)
-                run.counts[f"In the {mode}"].update({key: counts[key] for key in ("protected", "yields", "failovers")})
+                keys = "protected", "mirrored", "yields", "failovers"
+                run.counts[f"In the {mode}"].update({key: counts[key] for key in keys})
 
 
 def test_planned_work_keeps_guests_running_and_protected() -> None:

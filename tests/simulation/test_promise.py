@@ -20,7 +20,7 @@ def run_rounds(mode: str, count: int) -> Counter[str]:
 @pytest.mark.representative
 @pytest.mark.parametrize("mode", MODES)
 def test_partial_failures_keep_the_promise(mode: str) -> None:
-    assert run_rounds(mode, 15).keys() >= {"protected", "not protected", "yields"}
+    assert run_rounds(mode, 15).keys() >= {"protected", "mirrored", "not protected", "yields"}
 
 
 @pytest.mark.slow

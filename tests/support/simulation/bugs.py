@@ -21,7 +21,9 @@ from checkpointd.ha.term import Cause
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.flow_control import FlowControl
+from checkpointd.primary.machine.inflight import InFlightPart
 from checkpointd.primary.machine.invalidation import PendingShutdown
+from checkpointd.primary.machine.memory_attempts import MemoryAttempts
 from checkpointd.primary.machine.switchover import Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.secondary.colo.machine import SecondaryVmMachine
@@ -29,10 +31,12 @@ from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util.fitness import FIT, Fault, Resource
+from checkpointd.util.problem import Problem
 from tests.support.simulation import host, secondary
 from tests.support.simulation.cluster import ClusterHost
 from tests.support.simulation.etcd import Etcd
 from tests.support.simulation.host import FAULT, UNREACHABLE
+from tests.support.simulation.primary import Engine
 from tests.support.simulation.secondary import Secondary
 
 Step = reconciler._GuestStep
@@ -97,6 +101,62 @@ def take_the_guest_back_without_a_reply(patch: pytest.MonkeyPatch) -> None:
 
 def boot_without_querying_the_peer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(start_rules, "must_query_peer", lambda *_: False)
+
+
+# -------------------------------------------------------------------- with disk epochs
+
+
+def release_output_when_a_disk_epoch_is_staged(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._on_disk_epoch_staged
+
+    def on_staged(self: PrimaryMachine, event: e.DiskEpochStaged) -> None:
+        original(self, event)
+        if event.closed is not None:
+            self._emit(e.ReleaseOutput(event.closed))
+
+    patch.setattr(PrimaryMachine, "_on_disk_epoch_staged", on_staged)
+
+
+def close_the_write_log_before_the_output_buffer(patch: pytest.MonkeyPatch) -> None:
+    """The bug is in the simulated driver, which stands for Checkpointer.disk_epoch()."""
+
+    def disk_epoch(self: Engine, step: e.CaptureDiskEpoch) -> e.PrimaryEvent:
+        writes = self._stage(step.arena, None)
+        self._let_guest_run()
+        return e.DiskEpochStaged(step.arena, writes, None if step.trial else self._close_output())
+
+    patch.setattr(Engine, "_disk_epoch", disk_epoch)
+
+
+def take_a_trial_epoch_for_a_replica(patch: pytest.MonkeyPatch) -> None:
+    """The primary marks no epoch as a trial, although it does not buffer the output."""
+    original = InFlightPart.send
+    patch.setattr(InFlightPart, "send", lambda self, *more: replace(original(self, *more), trial=False))
+
+
+def resume_from_a_checkpoint_after_a_failed_audit(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SecondaryMachine, "_drop_memory", lambda *_: True)
+
+
+def boot_despite_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    original = SecondaryMachine._promote
+
+    def promote(self: SecondaryMachine, reason: Problem | None) -> None:
+        self.session.has_memory &= not self.session.mirrors
+        original(self, reason)
+
+    patch.setattr(SecondaryMachine, "_promote", promote)
+
+
+def ignore_the_loss_of_the_memory(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._on_memory_reported
+    patch.setattr(
+        PrimaryMachine, "_on_memory_reported", lambda self, report: None if report.problem else original(self, report)
+    )
+
+
+def never_retry_the_memory(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(MemoryAttempts, "epoch_acked", lambda *_, **__: None)
 
 
 # -------------------------------------------------------------------- with a busy guest

@@ -9,6 +9,7 @@ from typing import TypeAlias, assert_never
 
 from checkpointd.admin.cluster import forced_stop
 from checkpointd.cluster.local.resource_manager import (
+    _LEVELS,
     _REPLICA_STATES,
     _needs_volume_test,
     _reports_position,
@@ -43,8 +44,6 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
-from checkpointd.wire import messages as m
-from checkpointd.wire.server import Peer
 from tests.support.simulation import primary, secondary, site
 from tests.support.simulation.agent import TIMEOUT, Agent
 from tests.support.simulation.etcd import Etcd
@@ -60,7 +59,7 @@ SHUTDOWN_TAKES = 0.5  # s for which a guest still writes after the request
 TAKEOVER_BEGINS = 20.0  # s after a fault, at the latest; hung storage has failed after 15 s
 BOOT_BEGINS = 40.0  # s after a fault, at the latest; the claim and the wait for the former owner take 10 s each
 UNBOOTABLE = "unbootable"  # a setting with which the toolstack fails
-ENGINE_STATES = {PrimaryState.PROTECTED: EngineState.PROTECTED, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
+ENGINE_STATES = {**_LEVELS, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
 
 SecondaryCommand: TypeAlias = a.Claim | a.Promote | a.CancelPromotion | a.DropReplica
 
@@ -70,7 +69,7 @@ class Cluster(World):
     PROCESSES = (*World.PROCESSES, "agent")
     hosts: list[ClusterHost]
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, seed: int = 0, setup: str = "") -> None:
         super().__init__(seed)
         self.guest_config: Mapping[str, str | int] = {}  # of the last domain
         self.hosts = [ClusterHost(self, name) for name in "abc"]
@@ -80,7 +79,7 @@ class Cluster(World):
         members = Members(lambda machine: machine not in "abc" or self.host(machine).powered)
         self.etcd = Etcd(self, [host.member for host in self.hosts], spec, record, members)
         self.guest_was_shut_down = self.guest_ignores_shutdown = False
-        self.start()
+        self.start(setup)
 
     def host(self, name: str) -> ClusterHost:
         return self.hosts["abc".index(name)]
@@ -99,12 +98,19 @@ class Cluster(World):
             or spec.desired is not Desired.RUNNING
         ):
             return False
+        by_id = {host.id: host for host in self.hosts}
+        level = self.chosen_level(by_id[record.owner], by_id[record.standby])
         for host in self.hosts:
-            owner, standby = host.id == record.owner, host.id == record.standby
-            expected = (owner, EngineState.PROTECTED if owner else None, ReplicaState.STANDBY if standby else None)
-            if (host.domain is not None, host.engine_state, host.replica_state) != expected:
+            owner, standby, engine = host.id == record.owner, host.id == record.standby, host.engine
+            state = engine and (EngineState.UNRESPONSIVE if engine.is_frozen else engine.machine.state)
+            expected = (owner, level if owner else None, ReplicaState.STANDBY if standby else None)
+            if (host.domain is not None, state, host.replica_state) != expected:
                 return False
         return True
+
+    def set_option(self, name: str, value: str) -> None:
+        self.options[name] = value
+        self.etcd.edit_spec(options=dict(self.options))
 
     def execute(self, words: list[str]) -> None:
         etcd, host = self.etcd, self.host
@@ -136,8 +142,6 @@ class Cluster(World):
             case ["until-boot-term-of", name]:  # likewise
                 expected = host(name).id, Cause.BOOT
                 self.run(BOOT_BEGINS, lambda: (etcd.record.owner, etcd.record.cause) == expected)
-            case ["reload", name]:
-                etcd.edit_spec(options={"policy": name})
             case ["drain", name]:
                 etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.OPERATOR)
             case ["announce-reboot", name]:
@@ -343,12 +347,12 @@ class ClusterHost(Host):
         reports, statuses = {each.id: each.observe() for each in hosts}, {each.id: each.statuses() for each in hosts}
         return summarize(state, reports, EtcdSummary(quorum=self.can_write_etcd()), statuses)
 
-    def reports_protected(self) -> Iterator[str]:
+    def reports_protected(self, level: GuestState = GuestState.PROTECTED) -> Iterator[str]:
         summaries = {"`status`": self.survey()}
         if self.agent and not self.agent.is_frozen:
             summaries["the metrics"] = self.agent.summary()
         for source, summary in summaries.items():
-            if any(guest.state is GuestState.PROTECTED for guest in summary.guests):
+            if any(guest.state is level for guest in summary.guests):
                 yield f"{source} on {self}"
 
     def observe(self) -> HostReport:
@@ -396,7 +400,7 @@ class ClusterHost(Host):
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
             secondary_ready=ready,
-            mirrors=True,
+            mirrors=self.protocol >= 18,
             poweroff_announced=self.poweroff_announced,
             powering_off=self.powering_off,
             guests={UUID: guest} if guest.stored or domain else {},
@@ -410,14 +414,6 @@ class ClusterHost(Host):
         state = self.copy_state if generation and self.storage == "works" else CopyState.UNAVAILABLE
         return CopyReport(state, generation, None if state is CopyState.INTACT else FAULT)
 
-    def store_final_disk(self, disk: Data | None) -> bool:
-        """Complete the replica of a guest that is off. Return whether that was recorded."""
-        self.disk = disk
-        with suppress(StateError):
-            self.update(lambda old: old.without_replica(final=True))
-            return True
-        return False
-
     def _engine_report(self) -> EngineReport | None:
         if (engine := self.engine) is None:
             return None
@@ -430,6 +426,10 @@ class ClusterHost(Host):
             awaits_storage=engine.machine.awaits_storage,
             term=engine.term,
             options=engine.overrides,
+            backs_off=engine.machine.backs_off,
+            mode=engine.overrides.get("mode", "remus"),
+            memory_problem=engine.machine.policy.memory_problem,
+            memory_refusal=engine.machine.memory_refusal,
         )
 
     def execute(self, action: a.Action) -> Problem | None:
@@ -462,10 +462,10 @@ class ClusterHost(Host):
                 )
             case a.Unmanage():
                 self.update(Ownership.left_cluster)
-            case a.StartEngine():
+            case a.StartEngine(_, spec):
                 if domain and not engine:
                     assert self.record.peer is not None, "the record names a standby"
-                    self.engine = primary.Engine(self, self.record.peer)
+                    self.engine = primary.Engine(self, self.record.peer, mode=spec.options.get("mode"))
             case a.ReloadEngine(_, options):
                 if engine:
                     engine.reload(options)
@@ -528,27 +528,9 @@ class ClusterHost(Host):
 
 
 class ClusterSecondary(secondary.Secondary):
-    """Adds the agent's commands, and the last writes of a guest that is shut down."""
+    """Adds the agent's commands."""
 
     host: ClusterHost
-    _final_disk: Data | None = None
-
-    def receive(self, peer: Peer, session: int, term: int, message: m.Message | secondary.Epoch) -> None:
-        engine = self.host.world.host(peer.address).engine  # a supervisor sends no writes
-        if message == m.End(EndReason.POWEROFF) and engine and engine.term == term and self.acked is not None:
-            self._final_disk, message = engine.domain.memory, m.End(EndReason.POWEROFF, disks=True)
-        super().receive(peer, session, term, message)
-
-    def execute(self, step: ev.Instruction) -> None:
-        if isinstance(step, ev.FlushDisks):
-            self.replica_thread.submit(lambda: self.post(ev.DisksFlushed(step.session, None)))
-            return
-        if isinstance(step, ev.DropReplica) and step.ended:
-            self.replica_thread.submit(self._store_final_disk)
-        super().execute(step)
-
-    def _store_final_disk(self) -> None:
-        self.host.store_final_disk(self._final_disk)
 
     def report(self) -> ReplicaReport | None:
         if self.is_frozen:

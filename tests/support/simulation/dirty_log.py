@@ -10,6 +10,7 @@ from tests.support.simulation.event_loop import SECOND
 MIB = (1 << 20) // PAGE_SIZE  # pages
 RAM_PAGES, ARENA_PAGES = 256 * MIB, 64 * MIB
 LINK_RATE = 100 * MIB  # pages/s, so the window is 27 MiB at the initial interval
+SAMPLE_PAGES = 32 * MIB  # the most that admission control sees of a burst, so that only a slow link is too slow
 
 
 class Load(NamedTuple):
@@ -42,6 +43,10 @@ class DirtyLog:
     def set_load(self, load: Load, now: int) -> None:
         self.count(now)
         self._load = load
+
+    def mark(self, pages: int, now: int) -> None:
+        """Add the pages that a sync has to send, unless as many are dirty."""
+        self._pages = max(self.count(now), pages)
 
     def take(self, limit: int, now: int) -> int:
         """Clean up to `limit` pages, and return their number."""

@@ -119,6 +119,10 @@ class Thread:
         self._process = process
         self._jobs: deque[Job] = deque()  # the first one is in progress
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._jobs
+
     def submit(self, job: Job) -> None:
         self._jobs.append(job)
         if len(self._jobs) == 1:

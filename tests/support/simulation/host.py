@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -39,6 +40,7 @@ NAME = "web"
 UNREACHABLE = Problem(RefusalCode.PEER_UNREACHABLE, "The peer is unreachable.")
 FAULT = Problem("volume-error", "A resource has failed.")
 FAILED = Evidence.of(FAULT)
+DOMAIN_TAKES = 0.02  # s to create or free the memory of a replica
 HANG_NS = 15 * SECOND  # until hung storage counts as failed
 
 
@@ -111,6 +113,7 @@ class Host(ABC):
         self.disk: Data | None = None  # with the synced part of the journal. None: blank, or partly overwritten
         self.journal_epoch = EpochId(0, 0)  # the last one that has changed the replica's disk
         self.stored_position = EpochId(0, 0)  # see ha/position.py
+        self.protocol = 18  # of the daemons that start from now on; 17 has no disk epochs
         # Lost with the power.
         self.powered = self.rebooting = False
         self.ended_damaged = False  # the last domain that has ended had received an I/O error
@@ -123,6 +126,9 @@ class Host(ABC):
         self.frozen: set[str] = set()  # names of processes, and "guest", which includes the toolstack
         self.start_fails = False
         self.memory_full = False  # a replica can neither be created nor grow
+        self.fails_audit = self.damages_replica = False  # once: at the next commit of a checkpoint, or the next check
+        self.fails_commit = False  # once, so that the replica's disk lacks the writes of an epoch
+        self.domain_takes = DOMAIN_TAKES
         self.probe_interval = 0.0  # s
         self._probed = 0, Fitness()  # when, and with which result
         self.uplink = True  # to the clients
@@ -143,6 +149,14 @@ class Host(ABC):
     def update(self, change: Callable[[Ownership], Ownership]) -> Ownership:
         """Store a change of the ownership record. Raises StateError, and what `change` raises."""
         return self.store.update(UUID, change)
+
+    def store_final_disk(self, disk: Data | None) -> bool:
+        """Complete the replica of a guest that is off. Return whether that was recorded."""
+        self.disk = disk
+        with suppress(StateError):
+            self.update(lambda old: old.without_replica(final=True))
+            return True
+        return False
 
     @property
     def probe(self) -> VolumeProbe:
@@ -191,9 +205,9 @@ class Host(ABC):
         """Return the status of each daemon that responds."""
         return [each.status() for each in (self.engine, self.secondary) if each and not each.is_frozen]
 
-    def reports_protected(self) -> Iterator[str]:
-        """Yield each source on this host that shows the guest as protected."""
-        if any(status.verdict[0] is GuestState.PROTECTED for status in self.statuses()):
+    def reports_protected(self, level: GuestState = GuestState.PROTECTED) -> Iterator[str]:
+        """Yield each source on this host that shows the guest at this level."""
+        if any(status.verdict[0] is level for status in self.statuses()):
             yield f"`status` on {self}"
 
     @abstractmethod
@@ -236,7 +250,7 @@ class Host(ABC):
             if self.rebooting and not self.engine:
                 refusal = self.boot()
                 self.rebooting = refusal is not None and refusal.code in start_gate._TRANSIENT
-            self._serve()
+            self.serve()
         for process in self.processes():
             if process and not process.is_frozen:
                 process.call(process.tick)
@@ -320,8 +334,8 @@ class Host(ABC):
             domain.suspended = False
             self.world.log(f"{self}: guest resumed")
             self.apply_load()
-            if domain.request_waits and "guest" not in self.frozen:
-                self._serve()
+            if domain.request_waits:
+                self.serve()
             if reason := domain.pending_end:
                 self.world.after(0, lambda: self.domain is domain and self.end_guest(reason))
 
@@ -364,9 +378,9 @@ class Host(ABC):
         self.on_state_change()
         return True
 
-    def _serve(self) -> None:
+    def serve(self) -> None:
         """Execute a client's write if the guest runs. The guest syncs its disk before it replies."""
-        domain = None if self.world.client_is_idle else self.domain
+        domain = None if self.world.client_is_idle or "guest" in self.frozen else self.domain
         if domain:
             domain.request_waits = domain.suspended
         if domain and domain.runs and self.storage == "fails":

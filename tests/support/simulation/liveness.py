@@ -7,6 +7,7 @@ etcd's record, and no state machine. If a working host has every confirmed write
 
 from __future__ import annotations
 
+import random
 from enum import Enum
 from functools import partial
 
@@ -16,7 +17,7 @@ from tests.support.simulation.event_loop import SECOND, TICK, require
 from tests.support.simulation.host import Host
 from tests.support.simulation.oracles import contains
 from tests.support.simulation.pair import Pair, PairHost
-from tests.support.simulation.schedules import MODES, PAUSES, Fault, apply_all, draw, pause
+from tests.support.simulation.schedules import LEVEL_SHARE, LEVELS, MODES, PAUSES, Fault, apply_all, create, draw, pause
 from tests.support.simulation.world import World
 
 BOUND = 120  # s until the guest must serve. A poweroff takes up to 60 of them, and a hung disk 15
@@ -151,17 +152,20 @@ def explore(mode: str, seed: int) -> tuple[World, str]:
     """Apply random faults, make those permanent that are present at a random moment, and check the outcome. Then repair
     them, and wait for protection. Returns the world and the outcome. Raises as schedules.explore() does.
     """
-    world = MODES[mode].create(seed)
-    rng, faults, repairs = world.rng, FAULTS[mode], []
+    world = create(MODES[mode], seed)
+    rng, faults, repairs, levels = world.rng, FAULTS[mode], [], random.Random(f"levels {seed}")
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation liveness {mode} {seed}"):
         apply_all(world, "on-peer-loss fence" if isinstance(world, Pair) else "")
         apply_all(world, rng.choice(BEGINNINGS))
         oracle = LivenessOracle(world)
         for fault in rng.choices(faults, [fault.weight for fault in faults], k=rng.randint(1, FAULTS_MAX)):
+            if levels.random() < LEVEL_SHARE:
+                change = levels.choices(LEVELS, [each.weight for each in LEVELS])[0]
+                apply_all(world, change.commands.format_map(draw(world)))
+                world.run(levels.choice(PAUSES[:5]))
             fields = draw(world) | {
                 "instant": rng.choice((0, 0.1, 0.5, 1, 3)),
                 "client": rng.choice(("idle", "active")),
-                "standby": max(world.hosts, key=lambda host: host.promotable_replica() is not None),
                 "storage": rng.choice(("fails", "hangs")),
                 "moment": rng.uniform(0, 0.3) if isinstance(world, Pair) else 0,  # a switchover takes about as long
                 "step": rng.choice(_STEPS) if isinstance(world, Cluster) else "",
@@ -283,7 +287,11 @@ class LivenessOracle:
             is_latest = self._world.oracles.last_runner is host  # otherwise the other host may have replied since
             return is_latest and not domain.damaged and self._world.oracles.is_current(domain.memory)
         runs = any(each.domain or each.rebooting for each in self._world.hosts)  # it may just be ending
-        is_current = host.secondary is not None and self._world.oracles.is_current(host.secondary.acked)
+        is_current = (
+            host.secondary is not None
+            and host.secondary.has_checkpoint
+            and self._world.oracles.is_current(host.secondary.acked)
+        )
         return is_current and not runs and not self._world.has_guest_ended
 
     def _excuse(self, host: Host, *, had_memory: bool = False) -> Excuse | None:

@@ -39,11 +39,11 @@ FINAL_EXIT_CODES = (0, 2, 4, 9, 14, 15, 19, 20)  # success, and RestartPreventEx
 class Pair(World):
     hosts: list[PairHost]
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, seed: int = 0, setup: str = "") -> None:
         super().__init__(seed)
         self.hosts = [PairHost(self, name) for name in "ab"]
         self.fence_delay_ns: int | None = None  # of the primaries; None: --on-peer-loss block
-        self.start()
+        self.start(setup)
 
     def host(self, name: str) -> PairHost:
         return self.hosts["ab".index(name)]
@@ -54,6 +54,11 @@ class Pair(World):
     def is_protected(self) -> bool:
         return not any(host.switch.pending for host in self.hosts) and any(host.is_protected for host in self.hosts)
 
+    def set_option(self, name: str, value: str) -> None:
+        self.options[name] = value
+        for engine in (host.engine for host in self.hosts if host.engine):
+            engine.reload({**engine.overrides, name: value})
+
     def execute(self, words: list[str]) -> None:
         host = self.host
         match words:
@@ -61,10 +66,6 @@ class Pair(World):
                 self.fence_delay_ns = FENCE_DELAY_NS if policy == "fence" else None
                 for each in self.hosts:
                     each.request(e.FenceDelayChanged(self.fence_delay_ns))
-            case ["reload", name]:
-                for each in self.hosts:
-                    if each.engine:
-                        each.engine.reload({"policy": name})
             case ["fence-of", name, "works" | "fails" | "hangs" as condition]:
                 host(name).switch.condition, host(name).switch.delay = condition, SWITCHING
             case ["fence-of", name, "takes", seconds]:
@@ -144,7 +145,8 @@ class PairHost(Host):
         engine, standby = self.engine, self.other.secondary
         if not (self.domain and engine and standby) or engine.machine.switching or self.other.domain:
             return False
-        return engine.machine.state is PrimaryState.PROTECTED and standby.machine.state is SecondaryState.STANDBY
+        level = self.world.chosen_level(self, self.other)
+        return engine.machine.state is level and standby.machine.state is SecondaryState.STANDBY
 
     def promotable_replica(self) -> Data | None:
         return self.secondary.acked if self.secondary else None
@@ -236,7 +238,8 @@ class PairEngine(primary.Engine):
     host: PairHost
 
     def __init__(self, host: PairHost, unprotected: Problem | None, failed_yield: FailedYield | None) -> None:
-        super().__init__(host, PeerAddress(host.other.name, 1), unprotected, host.world.fence_delay_ns, failed_yield)
+        world, peer = host.world, PeerAddress(host.other.name, 1)
+        super().__init__(host, peer, unprotected, world.fence_delay_ns, failed_yield, world.options.get("mode"))
 
     def execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 from checkpointd.daemon.failure import STATE_ERROR_NS
 from checkpointd.daemon.status import PrimaryStatus
@@ -16,11 +16,13 @@ from checkpointd.ha.owner.arbiter import FailedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.position import PositionWriter, position_of
-from checkpointd.hypervisor.base import EndReason, SuspendState
+from checkpointd.hypervisor.base import PAGE_SIZE, EndReason, SuspendState
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, translation
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, FailedYield
+from checkpointd.primary.machine.policy import PrimaryPolicy
 from checkpointd.primary.machine.scheduler import NEVER, Fixed, OutputDriven
+from checkpointd.primary.machine.states import UP_TO_DATE
 from checkpointd.primary.send.sender import LATE_ACK_NS
 from checkpointd.primary.status import not_ready
 from checkpointd.util.errors import StateError
@@ -31,11 +33,12 @@ from checkpointd.wire.server import Peer
 from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS
 from tests.support.rigs.primary_machine import BASE, MS
 from tests.support.simulation.colo import ColoMode
-from tests.support.simulation.dirty_log import ARENA_PAGES, IDLE, LINK_RATE, RAM_PAGES
+from tests.support.simulation.dirty_log import ARENA_PAGES, IDLE, RAM_PAGES, SAMPLE_PAGES
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, require
 from tests.support.simulation.host import FAULT, UUID, Host
 from tests.support.simulation.oracles import Data
-from tests.support.simulation.secondary import Epoch, Secondary
+from tests.support.simulation.replica import EMPTY, Epoch, Pages
+from tests.support.simulation.secondary import Secondary
 
 # An epoch is due at each tick.
 POLICY = replace(
@@ -53,6 +56,19 @@ POLICIES = {
     "short": replace(POLICY, ack_timeout_ns=2 * SECOND, stall_timeout_ns=30 * SECOND, max_output_delay_ns=3 * SECOND),
     "limited-throttle": replace(POLICY, max_throttle=0.8),
 }
+DIGESTS_TIMEOUT = 5.0  # s, after which a sync sends every page
+WRITE_BYTES = 4096  # of each of the client's requests
+# Of the disk epochs: the share in which the guest serves a request between the closing of its output and of its writes.
+RACE_SHARE = 0.125
+MIRROR_ONLY = Problem("unsupported-guest", "The memory of this type of guest cannot be replicated.")
+
+
+class Arena(NamedTuple):
+    """A part that is staged."""
+
+    data: Data
+    nbytes: int
+    pages: Pages | None
 
 
 class Connection:
@@ -86,6 +102,17 @@ class Connection:
             link, peer = ("replication", self._host.name, self.address), self._peer
             self._network.send(link, message, server, lambda: server.receive(peer, hello.session, hello.term, message))
 
+    def fetch_digests(self, hello: m.Hello, deliver: Callable[[int], None]) -> None:
+        """Pass the version of the replica's memory to `deliver`, unless the request or its reply is lost."""
+        if server := self.server:
+            there, back = ("replication", self._host.name, self.address), ("replication", self.address, self._host.name)
+            peer, send = self._peer, self._network.send
+
+            def reply(version: int) -> None:
+                send(back, version, self._process, lambda: deliver(version))
+
+            send(there, None, server, lambda: server.send_digests(peer, hello.session, hello.term, reply))
+
     def _reply(self, peer: Peer, session: int, message: m.Message) -> None:
         def arrive() -> None:
             if self.server and peer is self._peer:
@@ -96,7 +123,7 @@ class Connection:
 
 
 class Engine(Process):
-    """Protects the host's domain. Only the pages that a load has dirtied take time to send, also in a full sync."""
+    """Protects the host's domain. A disk resync is one small part."""
 
     def __init__(
         self,
@@ -105,6 +132,7 @@ class Engine(Process):
         unprotected: Problem | None = None,
         fence_delay_ns: int | None = None,
         failed_yield: FailedYield | None = None,
+        mode: str | None = None,
     ) -> None:
         """Attach as _protect() in primary/main.py does. Raises StateError."""
         super().__init__(host.world, "engine", host.frozen)
@@ -118,9 +146,10 @@ class Engine(Process):
         if unprotected:
             host.unblock(domain)
         self.host, self.domain, self.term = host, domain, host.record.term
+        self.overrides: Mapping[str, str] = {"mode": mode} if mode else {}
         self.arbiter = owner_arbiter(before.arbiter, before.term, fence_delay_ns)
         self.machine = PrimaryMachine(
-            POLICY,
+            self._policy(),
             self.arbiter,
             host.store.reserve_epochs(UUID).start,
             self.loop.now,
@@ -138,7 +167,6 @@ class Engine(Process):
         self._position = PositionWriter(self.term, self._store_position, lambda job: self.after(LATENCY, job), stored)
         if not domain.buffering:
             self._position.unbuffered(self.machine.epoch)
-        self.overrides: Mapping[str, str] = {}
         self.colo: ColoMode | None = None
         self.contact_ns = 0  # of the last reply
         self.lost_ns: int | None = None  # when the connection of that reply ended; None: it is open
@@ -151,7 +179,15 @@ class Engine(Process):
         self._suspend_state = SuspendState.RUNNING
         self._record = host.record
         self._hello_due_ns: int | None = 0  # None: it is answered
-        self._arenas: dict[int, tuple[int, Data | None]] = {}  # the number of pages, and the state at a checkpoint
+        self.protocol = host.protocol
+        self.mirrors = False  # as in the last HELLO_ACK
+        self._arenas: dict[int, Arena] = {}
+        self._logged: Data | None = None  # the disk with the writes that are staged. None: a resync is due
+        self._base: int | None = None  # as in the next Pages
+        self._starts_sync = False  # the same
+        self._first_pass = 0  # pages that it has left
+        self._digests_request: object | None = None  # that is outstanding
+        self._transmitted = 0  # bytes
         self._sending: e.SendPart | None = None
         self._has_checkpoint = False  # of the present suspension
         self._last_epoch: int | None = None  # of a switchover that has not failed
@@ -191,7 +227,8 @@ class Engine(Process):
             self._step(e.OutputWaiting(self.loop.now - waiting_ns))
         self._poll_suspend()
         waiting, responds = self.host.storage_has_hung_for(io_stall.WAITING), self._peer_storage_responds
-        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, 0, waiting, peer_storage_responds=responds))
+        tick = e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, 0, waiting, peer_storage_responds=responds)
+        self.handle(replace(tick, transmitted=self._transmitted) if self._transmitted else tick)
 
     @property
     def _waiting_ns(self) -> int:
@@ -201,7 +238,8 @@ class Engine(Process):
     def _set_timer(self) -> None:
         """Meet the machine's deadlines while flow control needs that. For an idle guest, the ticks are enough."""
         if self.host.world.load is not IDLE or self.machine.flow.is_suspended:
-            due_ns = max(min(self.machine.deadline() or NEVER, self.machine.flow.count_at), self.loop.now + MS)
+            flow = self.machine.flow
+            due_ns = max(min(self.machine.deadline() or NEVER, flow.count_at, flow.sample_at), self.loop.now + MS)
             if due_ns < self._timer_ns:
                 self._timer_ns = due_ns
                 self.loop.at(due_ns, lambda: self.call(self._on_timer))
@@ -210,7 +248,12 @@ class Engine(Process):
         if (now := self.loop.now) < self._timer_ns:
             return  # an earlier timer has replaced this one
         self._timer_ns = NEVER
-        if now >= self.machine.flow.count_at:
+        if now >= (flow := self.machine.flow).sample_at:
+            load = self.host.world.load if self.domain.runs else IDLE
+            self._step(
+                e.BurstSampled(min(load.rate * (now - flow.precopy_ns) // SECOND, load.working_set, SAMPLE_PAGES))
+            )
+        if now >= flow.count_at:
             self._step(e.BacklogCounted(self.domain.dirty_log.count(now), 0))
         if now >= (self.machine.deadline() or NEVER):
             self._tick_machine()
@@ -228,9 +271,22 @@ class Engine(Process):
         self._suspend_state = SuspendState.RUNNING
 
     def reload(self, overrides: Mapping[str, str]) -> None:
-        """Change to the one of POLICIES that the option "policy" names, once the engine runs."""
+        """Apply the option "mode", and the one of POLICIES that "policy" names, once the engine runs."""
         self.overrides = overrides
-        self.after(0, lambda: self.handle(e.PolicyChanged(POLICIES[overrides.get("policy", "initial")])))
+        self.after(0, lambda: self.handle(e.PolicyChanged(self._policy())))
+
+    def _policy(self) -> PrimaryPolicy:
+        world = self.host.world
+        return replace(
+            POLICIES[self.overrides.get("policy", "initial")],
+            disks=world.has_disks,
+            replicates_memory=self.overrides.get("mode") != "disks",
+            memory_problem=MIRROR_ONLY if world.is_mirror_only else None,
+        )
+
+    @property
+    def reports_protected(self) -> bool:
+        return self.machine.state is PrimaryState.PROTECTED
 
     def status(self) -> PrimaryStatus:
         machine = self.machine
@@ -240,6 +296,10 @@ class Engine(Process):
             since=0,
             reason=machine.reason,
             not_ready=self._not_ready(),
+            mode=self.overrides.get("mode", "remus"),
+            memory_problem=machine.policy.memory_problem,
+            memory_refusal=machine.memory_refusal,
+            backs_off=machine.backs_off,
             term=self.term,
             peer_connected=machine.peer_up,
             peer_lost=machine.peer_lost,
@@ -278,6 +338,7 @@ class Engine(Process):
             self._record.arbiter,
             disks=self._record.lineage.disks,
             lossless=True,
+            mirrors=self.host.world.has_disks and self.protocol >= 18,
         )
         self._hello_due_ns = 0
         self._refused = False
@@ -306,6 +367,7 @@ class Engine(Process):
             case m.HelloAck():
                 same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
                 self._hello, self._hello_due_ns = replace(self._hello, resume=True), None
+                self.mirrors = message.mirrors
                 self.handle(translation.hello_acked(message, same_process=same))
             case m.Refused(_, _, code, text):
                 self._refused = True
@@ -328,8 +390,8 @@ class Engine(Process):
             self.crash()
         self._set_timer()
         if machine.state is not state or machine.peer_lost != peer_lost:
-            if machine.state is PrimaryState.PROTECTED:
-                self.loop.publish(f"{host}: protected by {self._connection.address}")
+            if machine.state in UP_TO_DATE:
+                self.loop.publish(f"{host}: {machine.state} by {self._connection.address}")
             elif machine.reason:
                 self.loop.log(f"{host}: engine {machine.state} ({machine.reason.code})")
             host.on_state_change()
@@ -351,28 +413,44 @@ class Engine(Process):
                 return self._throttle()
             case e.Precopy():
                 return self._precopy(step)
+            case e.CaptureDiskEpoch():
+                return self._disk_epoch(step)
+            case e.CaptureDisks():
+                return self._capture_disks(step)
             case e.SendPart(arena):
                 self._sending = step
-                if pages := self._arenas[arena][0]:
-                    self.after(pages / LINK_RATE, lambda: self._finish_sending(step))
-                else:
-                    self._finish_sending(step)
+                self._transmit(step, 0 if step.stripped else self._arenas[arena].nbytes)
             case e.DiscardInFlight():
-                self._sending = None
+                self._sending = self._digests_request = None
             case e.RetainDirty(arena):
                 if self._sending and self._sending.arena == arena:
                     self._sending = None
             case e.ReleaseOutput(closed):
                 host.release(domain, closed)
             case e.ClearDirty(arena, epoch):
-                self._sending, before, self._acked = None, self._acked, self._arenas[arena][1]
+                self._sending, before, self._acked = None, self._acked, self._arenas[arena].data
                 if before not in (None, self._acked):
                     self._changed_epoch = epoch
                 if self.colo:
                     self.colo.policy.acked(epoch, 0, self.loop.now)
-            case e.StartFullSync():
+            case e.StartFullSync(peer_empty):
+                self.execute(e.StartDiskSync())
+                self.execute(e.StartMemorySync(peer_empty))
+            case e.StartDiskSync():
                 self._acked = None
-            case e.Alarm() | e.Warn():
+            case e.StartMemorySync(peer_empty):
+                self._base, self._starts_sync = EMPTY if peer_empty else None, True
+                self._first_pass = host.world.used_pages if peer_empty else 0
+                domain.dirty_log.mark(self._first_pass, self.loop.now)
+            case e.EndMemorySync(reconnect):
+                self._digests_request = None
+                if reconnect:
+                    self._sending = None
+            case e.FetchDigests():
+                self._fetch_digests()
+            case e.Alarm(problem):
+                self.loop.log(f"{host}: alarm ({problem.code})")
+            case e.Warn():
                 pass
             case _ if isinstance(step, e.Request):
                 self._send(translation.to_message(step, UUID))
@@ -410,8 +488,8 @@ class Engine(Process):
                 if unanswered:
                     host.supervisor = Supervisor(self, translation.final_message(unanswered))
                 self.on_exit(replace(status, guest=domain.end))
-            case e.FenceSecondary() | e.CaptureDisks() | e.FetchDigests() | e.AbortSend():
-                raise NotImplementedError(step)  # pair.py adds the fence; disks, digests and frames are not simulated
+            case e.FenceSecondary() | e.AbortSend():
+                raise NotImplementedError(step)  # pair.py adds the fence; frames are not simulated
             case _:
                 assert_never(step)
         return None
@@ -450,16 +528,15 @@ class Engine(Process):
         if (pages := domain.dirty_log.count(now)) > ARENA_PAGES:
             host.resume(domain)
             return e.ArenaOverflow(pages)
-        self._arenas[step.arena], self._has_checkpoint = (domain.dirty_log.take(pages, now), domain.memory), True
-        closed, domain.buffering = domain.output_epoch, True
-        domain.output_epoch += 1
+        writes, closed = self._stage(step.arena, domain.dirty_log.take(pages, now)), self._close_output()
+        self._has_checkpoint = True
         if step.last:
             self._last_epoch = step.epoch
             host.suspend(domain)
             self.loop.publish(f"{host}: guest suspended")
         if self.colo:
             self.colo.policy.staged(step.epoch, now)
-        return e.Staged(step.arena, max(pages, 1), closed=closed, dirty=pages)
+        return e.Staged(step.arena, max(pages, 1), closed=closed, writes=writes, dirty=pages)
 
     def _precopy(self, step: e.Precopy) -> e.PrimaryEvent:
         if self.domain.damaged:
@@ -467,14 +544,84 @@ class Engine(Process):
         if step.oversized:
             self.loop.log(f"{self.host}: part {step.part} of an oversized epoch")
         pages = self.domain.dirty_log.take(step.max_pages or ARENA_PAGES, self.loop.now)
-        pages = pages or int(self.machine.acked_epoch is None and step.part == 0)  # no full sync is empty
-        self._arenas[step.arena] = pages, None
-        return e.Staged(step.arena, pages, left=self.domain.dirty_log.count(self.loop.now))
+        pages = pages or int(self._starts_sync)  # no sync is empty
+        self._first_pass = max(self._first_pass - pages, 0)
+        writes, left = self._stage(step.arena, pages or None), self.domain.dirty_log.count(self.loop.now)
+        return e.Staged(step.arena, pages, left=left, writes=writes, first_pass=self._first_pass > 0)
 
-    def _finish_sending(self, step: e.SendPart) -> None:
-        if step is self._sending:  # otherwise it was acknowledged or discarded meanwhile
-            self._send(Epoch(step.epoch, step.part, self._arenas[step.arena][1]))
-            self.after(LATE_ACK_NS / 1e9, lambda: self.handle(e.Sent(step.epoch, step.part)))
+    def _disk_epoch(self, step: e.CaptureDiskEpoch) -> e.PrimaryEvent:
+        if self.domain.damaged:
+            return e.VolumeFailed(FAULT)
+        closed = None if step.trial else self._close_output()
+        self._let_guest_run()
+        return e.DiskEpochStaged(step.arena, self._stage(step.arena, None), closed)
+
+    def _let_guest_run(self) -> None:
+        if self.host.storage == "works" and self.loop.rng.random() < RACE_SHARE:
+            self.host.serve()
+
+    def _capture_disks(self, step: e.CaptureDisks) -> e.PrimaryEvent:
+        if self.domain.damaged:
+            return e.VolumeFailed(FAULT)
+        if step.start_resync:
+            self._logged = None
+        if self._logged is None and self.host.storage != "works":
+            return e.Staged(step.arena, 0, to_copy=WRITE_BYTES)
+        return e.Staged(step.arena, 0, writes=self._stage(step.arena, None))
+
+    def _close_output(self) -> int:
+        """Buffer the guest's output, and return the number of the output epoch that this ends."""
+        self.domain.buffering = True
+        self.domain.output_epoch += 1
+        return self.domain.output_epoch - 1
+
+    def _stage(self, arena: int, pages: int | None) -> int:
+        """Fill an arena with the guest's disk writes, and unless `pages` is None with memory. Return their bytes."""
+        before, self._logged, content = self._logged, self.domain.memory, None
+        if pages is not None:
+            content = Pages(next(self.loop.numbers), self._base, self._starts_sync)
+            self._base, self._starts_sync = content.version, False
+        self._arenas[arena] = Arena(self._logged, (pages or 0) * PAGE_SIZE, content)
+        writes = 1 if before is None else len(self._logged) - len(before)
+        return writes * WRITE_BYTES if self.host.world.has_disks else 0
+
+    # ------------------------------------------------------------ the bulk connections, as in primary/send/sender.py
+
+    def _transmit(self, step: e.SendPart, left: int) -> None:
+        """Send the remaining bytes of a part's pages, and then its message. Its disk writes take no time."""
+        world = self.host.world
+        if step is not self._sending:  # it was acknowledged, stripped or discarded meanwhile
+            return
+        if not left:
+            data, _, pages = self._arenas[step.arena]
+            pages = None if step.stripped else pages
+            self._send(Epoch(step.epoch, step.part, data, step.final, pages, step.stripped, step.trial))
+            self.after(LATE_ACK_NS / 1e9, lambda: self._on_sent(step))
+            return
+        rate = world.link_rate * PAGE_SIZE
+        nbytes = min(left, round(rate * TICK))
+        if nbytes < left and self.host.connect(self._connection.address) is self._connection.server is not None:
+            self._transmitted += nbytes
+            world.oracles.on_progress(self.host)
+        self.after(nbytes / rate, lambda: self._transmit(step, left - nbytes))
+
+    def _on_sent(self, step: e.SendPart) -> None:
+        if self._sending is step or not self._is_resent(step):
+            self.handle(e.Sent(step.epoch, step.part))
+
+    def _is_resent(self, step: e.SendPart) -> bool:
+        return self._sending is not None and (self._sending.epoch, self._sending.part) == (step.epoch, step.part)
+
+    def _fetch_digests(self) -> None:
+        request = self._digests_request = object()
+
+        def finish(version: int | None) -> None:
+            if request is self._digests_request:
+                self._digests_request, self._base = None, version
+                self.handle(e.DigestsReceived())
+
+        self._connection.fetch_digests(self._hello, finish)
+        self.after(DIGESTS_TIMEOUT, lambda: finish(None))
 
     # ------------------------------------------------------------ the end
 

@@ -1,4 +1,4 @@
-"""Rounds of partial failures, which check what `protected` promises (docs/design/testing.md, "The promise").
+"""Rounds of partial failures, which check what each level promises (docs/design/testing.md, "The promise").
 
 The reports come from the product's predicate. What they are checked against comes from the client and the injected
 faults, and never from a host's fitness or from a state machine.
@@ -10,6 +10,7 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
+from checkpointd.daemon.states import GuestState
 from tests.support.simulation.event_loop import SECOND, TICK, require
 from tests.support.simulation.host import HANG_NS, Host
 from tests.support.simulation.pair import PairHost
@@ -56,6 +57,7 @@ FAULTS = {
         Fault(1, "etcd-cut {host} {other} peer client", "etcd-reconnect {host} {other} peer client"),
     ),
 }
+DISKS_EVERY = 5  # seeds, of which the last has a guest in --mode disks
 # The machines of etcd's members, by seed. The first one of each is the first leader.
 MEMBERS = ("a b w", "b w a", "a b c", "w a b", "a w x", "a b c w x")
 
@@ -145,33 +147,34 @@ class MoveOracle:
 
 
 def check_round(mode: str, seed: int) -> Counter[str]:
-    """Run one round, and return what has happened in it. If the guest is reported as protected, the round is repeated,
+    """Run one round, and return what has happened in it. If the guest is reported at its level, the round is repeated,
     so that each of its hosts loses power in the same situation. Raises as explore() does.
     """
     counts = play_round(mode, seed, "owner")[1]
-    if counts["protected"]:
+    if not counts["not protected"]:
         play_round(mode, seed, "standby")
     return counts
 
 
 def play_round(mode: str, seed: int, victim: str, faults: str = "") -> tuple[World, Counter[str]]:
     """`victim`: "owner" or "standby". `faults`: commands that take the place of the random faults."""
-    world = MODES[mode].create(seed)
+    level = GuestState.MIRRORED if seed % DISKS_EVERY == DISKS_EVERY - 1 else GuestState.PROTECTED
+    world = MODES[mode].create(seed, "mode disks" if level is GuestState.MIRRORED else "")
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation promise {mode} {seed}"):
         apply_all(world, world.rng.choice(MODES[mode].configurations))
         if mode == "cluster":
             world.apply(f"etcd-members {MEMBERS[seed % len(MEMBERS)]}")
-        require(_await_report(world, DETECTION), "liveness: a healthy guest is not reported as protected")
+        require(_await_report(world, level, DETECTION), f"liveness: a healthy guest is not reported as {level}")
         world.run(2)
         moves = MoveOracle(world)
         _restart_primaries(world)
         apply_all(world, faults)
         world.run((0 if faults else _inject(world, FAULTS[mode])) + DETECTION)
-        reporters = _await_report(world, REPLACEMENT)
-        counts = moves.counts + Counter(["protected" if reporters else "not protected"])
+        reporters = _await_report(world, level, REPLACEMENT)
+        counts = moves.counts + Counter([level.value if reporters else "not protected"])
         if reporters:
-            world.log(f"protected, according to {', '.join(reporters)}")
-            _verify(world, victim)
+            world.log(f"{level}, according to {', '.join(reporters)}")
+            _verify(world, level, victim)
     return world, counts
 
 
@@ -197,18 +200,18 @@ def _restart_primaries(world: World) -> None:
             host.start_primary()
 
 
-def _await_report(world: World, seconds: float) -> list[str]:
-    """Return who is the first to report the guest as protected within this time."""
+def _await_report(world: World, level: GuestState, seconds: float) -> list[str]:
+    """Return who is the first to report the guest at a level within this time."""
     for _ in range(round(seconds)):
-        if reporters := [each for host in world.hosts for each in host.reports_protected()]:
+        if reporters := [each for host in world.hosts for each in host.reports_protected(level)]:
             return reporters
         world.run(1)
     return []
 
 
-def _verify(world: World, victim: str) -> None:
+def _verify(world: World, level: GuestState, victim: str) -> None:
     serving = world.serving(4 * TICK)
-    require(serving, "promise: the guest is reported as protected, and does not reply")
+    require(serving, f"promise: the guest is reported as {level}, and does not reply")
     owner, start = serving[0], len(world.history)
     assert owner.record.peer is not None
     world.apply(f"power-off {owner if victim == 'owner' else owner.record.peer.host}")
@@ -219,4 +222,5 @@ def _verify(world: World, victim: str) -> None:
             owner.force_standalone()  # --on-peer-loss block waits for the operator
     require(serving, f"promise: the guest does not survive the loss of its {victim}")
     booted = any(entry.endswith("guest boots") for entry in world.history[start:])
-    require(not booted, f"promise: the guest has lost its memory with its {victim}")
+    may_boot = level is GuestState.MIRRORED and victim == "owner"
+    require(may_boot or not booted, f"promise: the guest has lost its memory with its {victim}")

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.dirty_log import LOADS
 from tests.support.simulation.event_loop import LATENCY
+from tests.support.simulation.host import DOMAIN_TAKES
 from tests.support.simulation.pair import Pair
 from tests.support.simulation.primary import POLICIES
 from tests.support.simulation.world import STABLE, World
@@ -20,7 +21,21 @@ PAUSES = (0.0, 0.01, 0.1, 1.0, 3.0, 6.0, 12.0)  # s between two faults, or until
 RELOAD_SHARE = 0.25  # of the faults, during or after which the options change
 BUSY_EVERY = 4  # the seeds that are multiples of this have a busy guest, which takes longer to simulate
 LOAD_CHANGE_SHARE = 0.25  # of their faults, during or after which the load changes
-MESSAGES = ("Ack", "Epoch", "HelloAck", "Handover", "HandoverReply", "Invalidated")  # that a schedule drops
+LEVEL_SHARE = 0.4  # of the faults, which one of LEVELS precedes
+# That a schedule drops.
+MESSAGES = ("Ack", "Epoch", "HelloAck", "Handover", "HandoverReply", "Invalidated", "MemoryRequest", "MemoryReport")
+# By seed. Their number has no common factor with BUSY_EVERY.
+SETUPS = (
+    "",
+    "guest-uses 64",  # a sync of the memory has many parts
+    "mode disks",
+    "protocol a 17",
+    "",
+    "guest-uses 64",
+    "guest-type diskless",
+    "protocol b 17",
+    "guest-type mirror-only",
+)
 
 
 class Fault(NamedTuple):
@@ -31,6 +46,20 @@ class Fault(NamedTuple):
     repair: str = ""
 
 
+# What moves a guest between `mirrored` and `protected`.
+LEVELS = (
+    Fault(3, "mode disks", "mode remus"),
+    Fault(1, "mode disks"),
+    Fault(2, "mode remus"),
+    Fault(2, "mode disks; wait {moment}; mode remus"),
+    Fault(3, "memory {standby} full", "memory {standby} free"),
+    Fault(2, "memory {standby} fails-audit"),
+    Fault(2, "memory {standby} damaged"),
+    Fault(1, "memory {standby} takes {seconds}; memory {standby} damaged", f"memory {{standby}} takes {DOMAIN_TAKES}"),
+    Fault(2, "guest {running} fsfreeze {seconds} timeout 20"),
+    Fault(2, "link 10", "link 100"),
+    Fault(2, "link 1", "link 100"),
+)
 SHARED = (
     Fault(4, "power-off {host}", "power-on {host}"),
     Fault(2, "power-off {host}; power-on {host}; xl-create {host}"),
@@ -102,7 +131,7 @@ STOPPED = (  # in the cluster's schedules, a guest is rarely off for long
 
 @dataclass(frozen=True)
 class Mode:
-    create: Callable[[int], World]  # from a seed
+    create: Callable[..., World]  # from a seed, and optionally the commands of a setup
     faults: tuple[Fault, ...]
     configurations: tuple[str, ...] = ("",)  # a schedule starts with one of these commands
 
@@ -114,23 +143,28 @@ MODES = {
 SCHEDULES = MODES | {"stopped": Mode(Cluster, SHARED + CLUSTER + STOPPED, ("stop-guest; wait 3",))}
 
 
+def create(mode: Mode, seed: int) -> World:
+    """Return a world with the one of SETUPS that belongs to the seed."""
+    return mode.create(seed, SETUPS[seed % len(SETUPS)])
+
+
 def explore(name: str, seed: int) -> World:
     """Apply random faults of one of the SCHEDULES, repair them, and wait for protection. Raises ViolationError, or
     what the product raises, with the trace and the seed as a note.
     """
     mode = SCHEDULES[name]
-    world = mode.create(seed)
-    rng, reloads = world.rng, random.Random(f"reloads {seed}")
+    world = create(mode, seed)
+    rng, reloads, levels = world.rng, random.Random(f"reloads {seed}"), random.Random(f"levels {seed}")
     loads = random.Random(f"loads {seed}") if seed % BUSY_EVERY == 0 else None
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation replay {name} {seed}"):
         apply_all(world, rng.choice(mode.configurations))
         if loads:
             apply_all(world, f"load {loads.choice(('busy', 'oversized'))}; wait 1")
         for fault in rng.choices(mode.faults, [fault.weight for fault in mode.faults], k=FAULTS):
-            fields = draw(world)
-            apply_all(world, fault.commands.format_map(fields))
-            duration = rng.choice(PAUSES[2:]) * rng.choice((1, 1, 3))
-            world.after(duration, partial(apply_all, world, fault.repair.format_map(fields)))
+            if levels.random() < LEVEL_SHARE:
+                inject(world, levels.choices(LEVELS, [each.weight for each in LEVELS])[0])
+                pause(world)
+            inject(world, fault)
             if reloads.random() < RELOAD_SHARE:
                 change = f"reload {reloads.choice(list(POLICIES))}; {reloads.choice(mode.configurations)}"
                 world.after(reloads.choice(PAUSES[:5]), partial(apply_all, world, change))
@@ -139,6 +173,14 @@ def explore(name: str, seed: int) -> World:
             pause(world)
         world.apply("recover")
     return world
+
+
+def inject(world: World, fault: Fault) -> None:
+    """Apply a fault, and schedule its repair."""
+    fields, rng = draw(world), world.rng
+    apply_all(world, fault.commands.format_map(fields))
+    duration = rng.choice(PAUSES[2:]) * rng.choice((1, 1, 3))
+    world.after(duration, partial(apply_all, world, fault.repair.format_map(fields)))
 
 
 def apply_all(world: World, commands: str) -> None:
@@ -155,6 +197,8 @@ def draw(world: World) -> dict[str, object]:
         "host": host,
         "other": other,
         "running": rng.choice([each for each in hosts if each.domain] or hosts),
+        "standby": max(hosts, key=lambda each: (each.promotable_replica() is not None, each.record.has_replica)),
+        "moment": rng.uniform(0, 0.6),
         "links": f"{host} {rng.choice('---<>')} {rng.choice((other, 'all'))} {channels}".strip(),
         "process": rng.choice(world.PROCESSES),
         "message": rng.choice(MESSAGES),

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple, assert_never, cast
+from typing import assert_never, cast
 
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.devices.block import io_stall
@@ -29,11 +29,18 @@ from checkpointd.secondary.guest import boot_request
 from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
-from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, translation
+from checkpointd.secondary.machine import (
+    PROMOTED,
+    FailoverPolicy,
+    SecondaryMachine,
+    SecondaryState,
+    problems,
+    translation,
+)
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.util.clock import Clock
-from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
+from checkpointd.util.domain_info import ArbiterKind, EndReason, HostIdentity, identity_of
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
@@ -41,20 +48,13 @@ from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.server import Peer, ReplicationServer
 from tests.support.simulation.colo import SecondaryVm
-from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
+from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread, require
 from tests.support.simulation.host import FAULT, NAME, UNREACHABLE, UUID, Host
 from tests.support.simulation.oracles import Data
+from tests.support.simulation.replica import DAMAGE, NO_MEMORY, Assembler, Epoch, Memory
 
 POLICY = FailoverPolicy(engine_restart_ns=15 * SECOND, late_fence_ns=5 * SECOND)  # the defaults
 PEER_TIMEOUT_NS = round(2.5 * SECOND)  # longer than the primary's, so that some faults affect only one side
-
-
-class Epoch(NamedTuple):
-    """The message that stands for all bulk frames of one part of an epoch."""
-
-    number: int
-    part: int
-    memory: Data | None  # None: the part is pre-copy
 
 
 class Secondary(Process):
@@ -66,6 +66,9 @@ class Secondary(Process):
         self.machine = machine = SecondaryMachine(POLICY, host.record)
         self.clients: dict[bytes, Callable[[Peer, int, m.Message], None]] = {}  # how to reply, by route
         self.acked: Data | None = None  # the last epoch that was acknowledged, until it is dropped or started
+        self.has_checkpoint = False  # that epoch has the guest's memory, and no fault has damaged it
+        self.memory = Memory(self, host)
+        self.protocol = host.protocol
         self.connections = Connections(machine, cast("ReplicationServer", self))
         self._switchover = SwitchoverResponder(machine, cast("ReplicationServer", self))
         self._vm = SecondaryVm(self)
@@ -77,11 +80,17 @@ class Secondary(Process):
         self.agent_contact = AgentContact(Clock(lambda: self.loop.now))
         self._hung_probe_ns = -1  # when a start gate first asked during the present storage fault
         self._heartbeat, self._heartbeat_ns = m.Heartbeat(0, 0, 0, 0, 0), 0  # the last one
-        self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
-        self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
-        self._epoch = EpochId(0, 0)  # of `_memory`
+        self._assembler: Assembler | None = None  # None: the session's replica was dropped
+        self._has_pages = False  # as in EpochReceiver
+        self._final: dict[int, tuple[Epoch, bool]] = {}  # admitted, by epoch, and whether each is a checkpoint
+        self._admitted: Data | None = None  # the disk with the writes of all admitted parts
+        self._committed: Data | None = None  # the same for the last commit. It is on stable storage only after a sync
+        self._epoch = EpochId(0, 0)  # of `_committed`
+        self._lacks_writes = False  # a commit has failed since the disks were opened
+        self._session = 0  # on the replica thread
+        self._boot_failure: Problem | None = None
         self._journal_waits_ns: int | None = None  # since when a sync has waited for hung storage
-        self._drop()  # the last process's replica
+        self._close_disks()  # the last process's replica
 
     def tick(self) -> None:
         now = self.loop.now
@@ -97,6 +106,8 @@ class Secondary(Process):
             self._record_end()  # as ReplicaWorker.retry_end()
         if self.machine.has_claimed:
             self.handle(ev.FitnessChanged(self.host.standby_fitness, self.machine.peer_fitness))
+        if (self.host.damages_replica or self.memory.is_damaged) and self.replica_thread.is_idle:
+            self.replica_thread.submit(self._check_replica)
         if self.machine.state in PROMOTED:
             self.handle(ev.GuestPolled(self.host.domain is not None, now))
         if (unreachable_ns := self.detector.tick(now) if self.detector else 0) is not None:
@@ -169,20 +180,54 @@ class Secondary(Process):
 
     def receive(self, peer: Peer, session: int, term: int, message: m.Message | Epoch) -> None:
         if isinstance(message, m.Hello):
-            self.on_hello(peer, message)
+            self.on_hello(peer, replace(message, mirrors=message.mirrors and self.protocol >= 18))
         elif isinstance(message, m.Handover):
             self.on_handover(peer, session, term, message)
         elif not self.connections.owns(peer.key, session, term):
             pass
         elif not isinstance(message, Epoch):
             self._on_control(peer, session, message)
-        elif self._is_missing(message.number) and not self.host.memory_full:
-            if self.acked is None:
-                self.host.disk = None  # the resync has begun
-            if final := message.memory is not None:
-                self._received[message.number] = message.memory
-            needs_journal = final and message.memory != self.host.disk
-            self.handle(ev.PartComplete(session, message.number, message.part, final, needs_journal=needs_journal))
+        elif self._assembler and self.machine.accepts_epochs:
+            if self.host.memory_full and not self.machine.session.mirrors:
+                return  # it is blocked until the next control message
+            result = self._assembler.receive(message)
+            if isinstance(result, Epoch):
+                self._admit(result)
+            elif result:
+                self.connections.send(result)
+
+    def _admit(self, part: Epoch, *, may_run_inline: bool = True) -> None:
+        """Admit a complete part, as EpochReceiver does."""
+        session, assembler = self.machine.session.number, self._assembler
+        assert session is not None
+        assert assembler is not None
+
+        def admit() -> None:
+            if self.acked is None and self.has_volume_open:
+                self.host.disk = self._committed = None  # without a replica, writes go straight to the volume
+            self._admitted, has_memory = part.data, self.memory.admit(part)
+            is_awaited = assembler is self._assembler and assembler.current == (part.number, part.part)
+            if not (is_awaited and self.machine.accepts_epochs):
+                return
+            if part.final:
+                self._final[part.number] = part, has_memory
+            complete = ev.PartComplete(
+                session,
+                part.number,
+                part.part,
+                part.final,
+                needs_journal=part.final and part.data != self.host.disk,
+                has_memory=has_memory,
+                trial=part.trial,
+                memory=self.memory.failure,
+            )
+            self.handle(complete)
+
+        self._has_pages = True
+        if may_run_inline and self.replica_thread.is_idle:
+            admit()
+        else:
+            self.replica_thread.submit(admit)
 
     def on_hello(self, peer: Peer, hello: m.Hello) -> None:
         machine, record = self.machine, self.host.record
@@ -217,7 +262,7 @@ class Secondary(Process):
         self.handle(contact := translation.contact_event(message, session, self.loop.now))
         if isinstance(contact, ev.EngineLostReceived):
             return
-        if self.host.memory_full and machine.accepts_epochs:
+        if self.host.memory_full and machine.accepts_epochs and not machine.session.mirrors:
             self.handle(ev.MemoryUnavailable(session, "There is no memory."))
         if event := translation.to_event(message, session):
             self.handle(event)
@@ -228,10 +273,11 @@ class Secondary(Process):
                 if message.storage_responds and waited_ns >= io_stall.CLIENT_WAIT * SECOND:
                     self.handle(ev.StorageStalled(session, "The journal hangs.", delays_ack=True))
             case m.Query(epoch, part):
-                if self._is_missing(epoch):
-                    reply(m.Missing(epoch, part, m.EVERYTHING))
-                elif machine.accepts_epochs and epoch + bool(machine.session.unsent_ack) <= machine.session.acked:
-                    reply(m.Ack(epoch, part, final=True))
+                if machine.accepts_epochs and self._assembler and (answer := self._assembler.query(epoch, part)):
+                    reply(answer)
+            case m.MemoryRequest(attempt, wanted):
+                is_short = self.host.memory_full and not self.has_checkpoint
+                self.handle(ev.MemoryRequested(session, attempt, wanted, NO_MEMORY if is_short else None))
             case m.ColoRequest(attempt):
                 self._vm.handle(VmRequested(attempt, self.loop.now))
                 reply(self._vm.machine.report())
@@ -239,9 +285,6 @@ class Secondary(Process):
                 if not self._vm.machine.delays_switchover(self.loop.now, preparing=self._vm.domain_wait > 0):
                     self.handle(ev.FitnessChanged(self.host.standby_fitness, self._heartbeat.fitness))
                     self.handle(ev.SwitchoverRequested(self._agent_problem(), self._apply_lag_problem))
-
-    def _is_missing(self, epoch: int) -> bool:
-        return self.machine.accepts_epochs and epoch > self.machine.session.acked and epoch not in self._received
 
     # ------------------------------------------------------------ events and instructions
 
@@ -268,43 +311,58 @@ class Secondary(Process):
         reply, oracles = self.connections.send, self.host.world.oracles
         match step:
             case ev.SendAck(epoch, part, final):
-                reply(m.Ack(epoch, part, final))
+                reply(ack := m.Ack(epoch, part, final))
+                if self._assembler and (following := self._assembler.acked(ack)):
+                    self._admit(following, may_run_inline=False)
             case ev.Commit(epoch, write_ahead):
-                memory = self.acked = self._received.pop(epoch)
-                self.replica_thread.submit(lambda: self._commit(epoch, memory))
+                last, is_checkpoint = self._final.pop(epoch)
+                if not last.trial:
+                    self.acked, self.has_checkpoint = last.data, is_checkpoint
+                if is_checkpoint:
+                    oracles.on_checkpoint(last.data)
+                self.replica_thread.submit(lambda: self._commit(last, is_checkpoint=is_checkpoint))
                 if write_ahead:
                     self.replica_thread.submit(lambda: self._write_ahead(epoch))
             case ev.SendHeartbeatAck(count, sent_ns):
                 ready = self.machine.state is SecondaryState.STANDBY and not self._not_ready()
                 fitness, dropped = self.host.standby_fitness, self.machine.session.dropped_epoch
-                ack = m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=fitness, dropped_epoch=dropped)
-                last = self.host.journal_epoch
-                synced = last.number if last.term == self.machine.term else 0
-                reply(replace(ack, storage_responds=self.host.storage_responds, synced_epoch=synced))
+                beat = m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=fitness, dropped_epoch=dropped)
+                journal = self.host.journal_epoch
+                synced = journal.number if journal.term == self.machine.term else 0
+                reply(replace(beat, storage_responds=self.host.storage_responds, synced_epoch=synced))
             case ev.Alarm() | ev.LogExitDelay():  # only for the log
                 pass
             case ev.BeginSession():
                 peer, hello = self.connections.start_session(step)
                 self.detector = FailureDetector(PEER_TIMEOUT_NS, 0, int(TICK * SECOND), self.loop.now)
-                self._received.clear()
+                self._assembler, self._final = Assembler(hello.first_epoch), {}
                 self._heartbeat = replace(self._heartbeat, fitness=NO_EVIDENCE)
                 if not step.postponed:
-                    self.replica_thread.submit(lambda: self.post(self._open_disks(peer, hello)))
+                    self.replica_thread.submit(lambda: self._start_session(peer, hello))
                 self.record_thread.submit(lambda: self.failover_log.clear(UUID))
             case ev.SendHelloAck(session, last_epoch, replica):
                 term, process = self.connections.accept(session).term, HostIdentity(self.host.boot_id, 1, 1)
                 if self.machine.accepts_epochs:
                     oracles.on_term_used(self.host, term)
-                reply(m.HelloAck(session, term, last_epoch, replica, False, 1, process))
+                state = self.machine.session
+                accepted = m.HelloAck(session, term, last_epoch, replica, self._has_pages, 1, process)
+                reply(replace(accepted, mirrors=state.mirrors, has_memory=state.has_memory))
             case ev.SendRefused(session, code, text):
                 if code == RefusalCode.SPLIT_BRAIN:
                     oracles.on_split_brain(self.host, text)
                 self.connections.refuse(session, code, text)
             case _ if isinstance(step, ev.PlainReply):
                 self.connections.reply(step)
-            case ev.DropReplica() | ev.InvalidateEpoch():
-                self.acked = None
-                self.replica_thread.submit(self._drop)
+            case ev.OpenMemory(attempt):
+                self.replica_thread.submit(lambda: self._open_memory(attempt))
+            case ev.FreeMemory():
+                self.replica_thread.submit(self.memory.free)
+            case ev.DropReplica(retain, ended):
+                self.acked, self.has_checkpoint, self._assembler = None, False, None
+                self._has_pages &= retain
+                self.replica_thread.submit(lambda: self._drop(ended, retain=retain))
+            case ev.FlushDisks(session):
+                self.replica_thread.submit(lambda: self.post(ev.DisksFlushed(session, None)))
             case ev.StoreClaim() | ev.CancelPromotion(interrupts=False):
                 self.replica_thread.submit(lambda: self._prepare_write(step))
             case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord() | ev.CancelPromotion():
@@ -312,9 +370,9 @@ class Secondary(Process):
                     self.failover_log.forbid_start(UUID)
                     self.replica_thread.submit(lambda: self.failover_log.allow_start(UUID))
                 self.record_thread.submit(lambda: self.post(self.store(step)))
-            case ev.StartGuest():
+            case ev.StartGuest(has_memory=has_memory):
                 term = self.machine.term
-                self.replica_thread.submit(lambda: self._promote(term))
+                self.replica_thread.submit(lambda: self._promote(term, has_memory=has_memory))
             case ev.BootGuest():
                 self.replica_thread.submit(self._boot)
             case ev.ResumeFailover():
@@ -323,12 +381,37 @@ class Secondary(Process):
                 self.record_thread.submit(lambda: self.failover_log.clear(UUID))
             case ev.ProbePeer() | ev.FencePeer() | ev.CancelFence():
                 raise NotImplementedError(step)  # pair.py adds them
-            case ev.SendOutputAck() | ev.FlushDisks() | ev.SuspendSession():
+            case ev.SendOutputAck() | ev.InvalidateEpoch() | ev.SuspendSession():
                 raise NotImplementedError(step)  # their causes are not simulated
             case _:
                 assert_never(step)
 
     # ------------------------------------------------------------ the replica, as in secondary/guest/worker.py
+
+    def _start_session(self, peer: Peer, hello: m.Hello) -> Iterator[float]:
+        yield from self.memory.wait()
+        self._session, self._boot_failure = hello.session, None
+        self.memory.start_session(mirrors=hello.mirrors)
+        self.post(self._open_disks(peer, hello))
+
+    def _open_memory(self, attempt: int) -> Iterator[float]:
+        session = self._session
+        return self.memory.open(attempt, lambda report: self.post(ev.MemoryOpened(session, report)))
+
+    def send_digests(self, peer: Peer, session: int, term: int, reply: Callable[[int], None]) -> None:
+        """Pass the version of the replica's memory to `reply`, if the session is current."""
+
+        def compute() -> Iterator[float]:
+            yield from self.memory.wait()
+            reply(self.memory.version)
+
+        if self.connections.owns(peer.key, session, term):
+            self.replica_thread.submit(compute)
+
+    def _check_replica(self) -> None:
+        if self.memory.check():
+            self.has_checkpoint = False
+            self.handle(ev.MemoryDamaged(DAMAGE))
 
     def _open_disks(self, peer: Peer, hello: m.Hello) -> ev.SecondaryEvent:
         host, probe, source = (
@@ -351,9 +434,17 @@ class Secondary(Process):
         self.has_volume_open = True
         return ev.SessionOpened(hello.session)
 
-    def _commit(self, epoch: int, memory: Data) -> None:
-        self._memory, self._epoch = memory, EpochId(self.machine.term, epoch)
-        self.handle(ev.CommitDone(epoch, 0, (), 0))
+    def _commit(self, part: Epoch, *, is_checkpoint: bool) -> Iterator[float]:
+        if self.host.fails_commit:
+            self.host.fails_commit, self._lacks_writes = False, True
+            self.handle(ev.CommitFailed(part.number, "The volume cannot be written."))
+            return
+        is_sound = not is_checkpoint or self.memory.commit_checkpoint(part.data)
+        if not is_checkpoint:
+            yield from self.memory.commit_disk_epoch()
+        self.has_checkpoint &= is_sound
+        self._committed, self._epoch = part.data, EpochId(self.machine.term, part.number)
+        self.handle(ev.CommitDone(part.number, 1, () if is_sound else (0,), 0))
 
     def _write_ahead(self, epoch: int) -> Iterator[float]:
         while self.host.storage == "hangs":
@@ -363,9 +454,16 @@ class Secondary(Process):
         self.sync_disks()
         self.handle(ev.EpochDurable(epoch))
 
-    def _drop(self) -> None:
-        self._memory = None
-        self.has_volume_open = False
+    def _drop(self, ended: EndReason | None, *, retain: bool) -> Iterator[float]:
+        yield from self.memory.wait()
+        self.memory.drop(retain=retain)
+        if ended not in (None, EndReason.MOVED) and self.has_volume_open:
+            self.host.store_final_disk(self._admitted)
+        self._close_disks()
+
+    def _close_disks(self) -> None:
+        self._committed = self._admitted = None
+        self.has_volume_open = self._lacks_writes = False
         self._record_end()
 
     def _record_end(self) -> None:
@@ -397,22 +495,58 @@ class Secondary(Process):
             return ev.RecordFailed(write, str(error), self.loop.now, host.record)
 
     def sync_disks(self) -> None:
-        if self._memory is not None and self.has_volume_open and self.host.disk != self._memory:
-            self.host.disk, self.host.journal_epoch = self._memory, self._epoch
+        if self._committed is not None and self.has_volume_open and self.host.disk != self._committed:
+            self.host.disk, self.host.journal_epoch = None if self._lacks_writes else self._committed, self._epoch
 
-    def _promote(self, term: int) -> Iterator[float]:
+    def _promote(self, term: int, *, has_memory: bool) -> Iterator[float]:
+        yield from self.memory.wait()
         while self.host.storage == "hangs":
             yield TICK
+        if not has_memory or self.memory.checkpoint is None:
+            self.post(self._start_from_disks(term))
+            return
         if seconds := self._vm.domain_wait:
             yield seconds
         self.post(self._start_guest(term))
+
+    def _start_from_disks(self, term: int) -> ev.GuestStarted | ev.StartFailed:
+        host = self.host
+        require(not self.has_checkpoint, f"needless boot: {host} has a sound checkpoint")
+        if host.record.has_booted_since(term):
+            return self._fail_for_good(booted_meanwhile(NAME))
+        if host.storage != "works":
+            return ev.StartFailed("The volume cannot be synced.", self.loop.now)
+        self.sync_disks()
+        return self._boot_from_disks()
+
+    def _boot_from_disks(self) -> ev.GuestStarted | ev.StartFailed:
+        host = self.host
+        self._forget_replica()
+        try:
+            if host.record.awaits_etcd:
+                self.failover_log.advance(UUID, FailoverPhase.FINISHED, domid=None)
+        except (StateError, OwnershipError) as error:
+            return self._fail_for_good(problems.boot_failed(str(error)))
+        if refusal := FAULT if host.start_fails else host.boot():
+            return self._fail_for_good(problems.boot_failed(str(refusal)))
+        assert host.domain is not None
+        return ev.GuestStarted(host.domain.info.domid, booted=True)
+
+    def _fail_for_good(self, problem: Problem) -> ev.StartFailed:
+        self._forget_replica()
+        self._boot_failure = problem
+        return ev.StartFailed(str(problem), self.loop.now, memory_lost=problem)
+
+    def _forget_replica(self) -> None:
+        self.memory.close()
+        self._committed = self.acked = None
+        self.has_checkpoint = self.has_volume_open = self._has_pages = False
 
     def _start_guest(self, term: int) -> ev.GuestStarted | ev.StartFailed:
         host, now, info = self.host, self.loop.now, self.host.describe_new_domain()
         self.has_volume_open = False
         if host.record.has_booted_since(term):
-            self._memory = self.acked = None
-            return ev.StartFailed("The guest has booted.", now, memory_lost=booted_meanwhile(NAME))
+            return self._fail_for_good(booted_meanwhile(NAME))
         if host.start_fails or host.domain or host.storage != "works":
             return ev.StartFailed("The toolstack has failed.", now)
         if refusal := start_rules.may_start(host.record, StartAttempt(identity_of(info), [host.probe], True), None):
@@ -422,19 +556,17 @@ class Secondary(Process):
             self.failover_log.advance(UUID, FailoverPhase.FINISHED)
         except (StateError, OwnershipError) as error:
             return ev.StartFailed(str(error), now)
-        host.run_domain(info, self._memory, "resumes from the replica")
-        self._memory = self.acked = None
+        image = self.memory.image
+        assert image is not None
+        require(image.is_intact or self.memory.is_damaged, f"corrupt memory: {host} resumes after a failed audit")
+        host.run_domain(info, image.checkpoint, "resumes from the replica")
+        self._forget_replica()
         return ev.GuestStarted(info.domid)
 
     def _boot(self) -> Iterator[float]:
-        host = self.host
-        while host.storage == "hangs":
+        while self.host.storage == "hangs":
             yield TICK
-        if refusal := FAULT if host.start_fails else host.boot():
-            self.post(ev.StartFailed(str(refusal), self.loop.now, memory_lost=refusal))
-        else:
-            assert host.domain is not None
-            self.post(ev.GuestStarted(host.domain.info.domid, booted=True))
+        self.post(self._boot_from_disks())
 
     def _resume_failover(self) -> None:
         """The replica has died with the last process, so only a domain that already runs completes the failover."""
@@ -442,4 +574,4 @@ class Secondary(Process):
         if self.host.record.failover and domain and not domain.held:
             self.post(ev.GuestStarted(domain.info.domid))
         else:
-            self.post(ev.StartFailed("The epoch is lost.", self.loop.now))
+            self.post(ev.StartFailed("The epoch is lost.", self.loop.now, memory_lost=self._boot_failure))

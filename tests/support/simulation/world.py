@@ -6,11 +6,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar
 
+from checkpointd.daemon.states import PrimaryState
 from checkpointd.primary.machine.output_delay import MAX_BACKOFF_NS
 from checkpointd.util.domain_info import EndReason
-from tests.support.simulation.dirty_log import IDLE, LOADS
+from tests.support.simulation.dirty_log import IDLE, LINK_RATE, LOADS, MIB
 from tests.support.simulation.event_loop import SECOND, TICK, EventLoop, require
-from tests.support.simulation.host import Domain, Host
+from tests.support.simulation.host import DOMAIN_TAKES, Domain, Host
 from tests.support.simulation.network import Link, Network
 from tests.support.simulation.oracles import Oracles
 
@@ -29,12 +30,20 @@ class World(EventLoop, ABC):
         super().__init__(seed)
         self.network, self.oracles = Network(self), Oracles(self)
         self.load = IDLE  # of the guest, on whichever host it runs
+        self.used_pages = 0  # of the guest's memory; a first sync sends at least these
+        self.link_rate: float = LINK_RATE  # pages/s
+        self.options: dict[str, str] = {}  # that the operator has set
+        # False: the engines treat the guest as one without disks, and its volume is a part of each checkpoint.
+        self.has_disks = True
+        self.is_mirror_only = False  # the guest's memory cannot be replicated, as that of a PV guest
         self.client_is_idle = False
         self.has_guest_ended = False  # it has crashed or rebooted by itself, and has not booted since
         self.guest_ended_ns: int | None = None  # when it last did so
 
-    def start(self) -> None:
-        """Switch the hosts on, boot the guest on the first one, and wait for protection."""
+    def start(self, setup: str) -> None:
+        """Apply the commands in `setup`, switch the hosts on, boot the guest on the first, and wait for protection."""
+        for command in filter(None, setup.split("; ")):
+            self.apply(command)
         self._tick()
         for host in self.hosts:
             host.power_on()
@@ -64,7 +73,22 @@ class World(EventLoop, ABC):
 
     @abstractmethod
     def is_protected(self) -> bool:
-        """Return whether one host runs the guest, another one has its replica, and no change is pending."""
+        """Return whether one host runs the guest, another one has its replica at the chosen level, and no change is
+        pending.
+        """
+
+    @abstractmethod
+    def set_option(self, name: str, value: str) -> None:
+        """Change an option of the guest's engines."""
+
+    def can_mirror(self, owner: Host, standby: Host) -> bool:
+        """Return whether the present daemons of these hosts have disk epochs."""
+        daemons = owner.engine, standby.secondary
+        return self.has_disks and all(each is not None and each.protocol >= 18 for each in daemons)
+
+    def chosen_level(self, owner: Host, standby: Host) -> PrimaryState:
+        is_chosen = self.options.get("mode") == "disks" or self.is_mirror_only
+        return PrimaryState.MIRRORED if is_chosen and self.can_mirror(owner, standby) else PrimaryState.PROTECTED
 
     # ------------------------------------------------------------ commands
 
@@ -83,6 +107,18 @@ class World(EventLoop, ABC):
                 self.load = LOADS[name]
                 for each in self.hosts:
                     each.apply_load()
+            case ["reload", name]:
+                self.set_option("policy", name)
+            case ["mode", "remus" | "disks" as mode]:
+                self.set_option("mode", mode)
+            case ["protocol", name, "17" | "18" as version]:
+                host(name).protocol = int(version)
+            case ["guest-type", "diskless" | "mirror-only" as kind]:  # only in the setup
+                self.has_disks, self.is_mirror_only = kind != "diskless", kind == "mirror-only"
+            case ["guest-uses", mebibytes]:
+                self.used_pages = int(mebibytes) * MIB
+            case ["link", mebibytes_per_s]:
+                self.link_rate = float(mebibytes_per_s) * MIB
             case ["client", "idle" | "active" as activity]:
                 self.client_is_idle = activity == "idle"
             case ["until-suspended", name]:
@@ -129,10 +165,18 @@ class World(EventLoop, ABC):
                 host(name).set_storage(condition)
             case ["storage", name, "slow" | "fast" as speed]:
                 host(name).is_slow = speed == "slow"
+            case ["storage", name, "fails-commit"]:
+                host(name).fails_commit = True
             case ["toolstack", name, "works" | "fails" as condition]:
                 host(name).start_fails = condition == "fails"
             case ["memory", name, "free" | "full" as condition]:
                 host(name).memory_full = condition == "full"
+            case ["memory", name, "fails-audit"]:
+                host(name).fails_audit = True
+            case ["memory", name, "damaged"]:
+                host(name).damages_replica = True
+            case ["memory", name, "takes", seconds]:
+                host(name).domain_takes = float(seconds)
             case ["guest", name, "reboot" | "poweroff" | "crash" as reason]:
                 host(name).end_guest(EndReason(reason))
             case ["guest", name, "fsfreeze" | "sync" as work, seconds, "timeout", freeze_timeout]:
@@ -158,10 +202,11 @@ class World(EventLoop, ABC):
     def repair(self) -> None:
         """End all faults."""
         self.network.repair()
-        self.client_is_idle = False
+        self.client_is_idle, self.link_rate = False, LINK_RATE
         for host in self.hosts:
             host.frozen.clear()
             host.start_fails, host.memory_full, host.store.condition = False, False, "works"
+            host.fails_audit, host.damages_replica, host.domain_takes = False, False, DOMAIN_TAKES
             host.uplink, host.storage, host.is_slow = True, "works", False
             if host.domain:
                 host.domain.damaged = False  # in place of the operator's check of its file systems
@@ -187,7 +232,8 @@ class World(EventLoop, ABC):
         """Wait until the guest has been protected and has replied for `stable` seconds. Return its owner."""
         start, backoff_ns = self.now, 0
         while True:
-            reasons = (host.engine.machine.reason for host in self.hosts if host.engine)
+            engines = (host.engine for host in self.hosts if host.engine)
+            reasons = (each.machine.reason for each in engines if not each.mirrors)  # no back-off may delay the disks
             if any(reason and reason.code in ("output-delay-exceeded", "suspend-timeout") for reason in reasons):
                 backoff_ns = MAX_BACKOFF_NS  # of the next full sync
             deadline = start + SETTLE_TIMEOUT_NS + backoff_ns
