@@ -200,7 +200,9 @@ class SecondaryMachine(MachineState):
                 self._on_vm_lost(problems.secondary_vm_lost(self.committed, text, boots=has_disks))
             case ev.EpochAborted():
                 self.deferred = [each for each in self.deferred if not isinstance(each, ev.PartComplete)]
-            case ev.CommitFailed(epoch, error) if self._awaits_commit(epoch, failed=True):
+            case ev.CommitFailed(epoch, error) if self._awaits_commit(epoch, failed=True) or self._is_current_trial(
+                epoch
+            ):
                 self._reject_replica(problems.commit_failed(epoch, error))
             case ev.ReplicaDamaged(problem):
                 self._on_damage(problem)
@@ -443,12 +445,12 @@ class SecondaryMachine(MachineState):
         elif part.trial and self.session.replica_epoch is not None:
             self._reject_replica(problems.TRIAL_AFTER_REPLICA)
         else:
+            if part.memory:  # before the ack, which the primary would otherwise take for that of a checkpoint
+                self._on_pages_refused(part.memory)
             if part.final:
                 self._ack_epoch(part)
             else:
                 self._emit(ev.SendAck(part.epoch, part.part, final=False))
-            if (failure := part.memory) and failure.problem and failure.attempt == self.session.attempt:
-                self._drop_memory(failure.problem)
 
     def _ack_epoch(self, part: ev.PartComplete) -> None:
         session = self.session
@@ -482,6 +484,10 @@ class SecondaryMachine(MachineState):
         """
         old_guest_stopped = self.state in STARTING or (self.claim is not None and self.claim.proof != "")
         return epoch in self.pending or (failed and epoch in self.session.abandoned and not old_guest_stopped)
+
+    def _is_current_trial(self, epoch: int) -> bool:
+        """Return whether `epoch` is the trial epoch on whose disk writes the next epoch of the sync builds."""
+        return self.state is SecondaryState.SYNCING and self.session.is_trial and epoch == self.session.acked
 
     def _on_commit_done(self, event: ev.CommitDone) -> None:
         epoch = event.epoch
@@ -546,6 +552,15 @@ class SecondaryMachine(MachineState):
         if report.attempt == self.session.attempt != 0 and not (last and last.problem):
             self.session.report = report
             self._emit(ev.SendMemoryReport(report))
+
+    def _on_pages_refused(self, report: MemoryReport) -> None:
+        """End the attempt. The checkpoint stays valid until the next epoch, unless a delta has shown it to be wrong."""
+        session, problem = self.session, report.problem
+        if problem is None or report.attempt != session.attempt or (session.report and session.report.problem):
+            return
+        if problem.code != "delta-base-mismatch" or not self._drop_memory(problem):
+            self._emit(ev.Alarm(problems.memory_dropped(problem)))
+            self._report_memory(report)
 
     def _drop_memory(self, cause: Problem) -> bool:
         """Give up the replica's memory, and keep its disks for a boot. Return False if that is not possible: the
