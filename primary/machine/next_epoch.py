@@ -406,7 +406,16 @@ class NextEpoch:
             self.scheduler.request_soon(now)
         elif in_sync and not event.first_pass and self.flow.is_futile(now):
             self._sync_waits, self.futile_since = True, self.futile_since or now
-            self._delay_sync(now + PROBE_INTERVAL_NS)
+            self._delay_sync(now + self._probe_interval_ns)
+
+    @property
+    def _probe_interval_ns(self) -> int:
+        """The pause of a sync that cannot converge. Each part at most doubles the measured speed, so the small parts of
+        a mirrored guest follow each other sooner. The dirty log is still cleaned at most once per SYNC_PART_NS.
+        """
+        window = self.flow.window
+        part_ns = window.transfer_ns(window.mirrored_part_bytes) if self.mirrors else SYNC_PART_NS
+        return min(max(PROBE_FACTOR * part_ns, SYNC_PART_NS), PROBE_INTERVAL_NS)
 
     def _disks_staged(self, event: e.Staged, now: int) -> None:
         if event.sync_waits or event.writes or event.to_copy < self._to_copy:

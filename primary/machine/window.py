@@ -118,6 +118,12 @@ class Window:
         part_ns = max(MIRRORED_PART_NS, MIRRORED_PART_COSTS * max(self._fixed_ns, self.round_trip_ns))
         return min(self.sync_part_bytes, round(max(part_ns / self.ns_per_byte, MIN_PART_BYTES)))
 
+    def fills_mirrored_part(self, nbytes: int) -> bool:
+        """Return whether a pre-copy part has about the size of `mirrored_part_bytes`, and so shows the speed. It does
+        not while slow start limits that size, because its time is then mostly fixed cost.
+        """
+        return self.mirrored_part_bytes <= min(2 * nbytes, self._slow_start - 1)
+
     @property
     def write_limit(self) -> int:
         """The most bytes of disk writes that may be unacknowledged while disk epochs release the guest's output."""
