@@ -612,7 +612,7 @@ class _GuestView:
         if owner.domain is DomainState.UNKNOWN and owner.output_blocked:  # a domain that boots has no output buffer yet
             message = f"The domain on {name} does not respond."
             return GuestState.UNKNOWN, Problem("no-evidence", message, "Check the storage and the load of that host.")
-        if self._spec.shutdown:
+        if self._spec.shutdown and not (owner.never_ran and self._spec.shutdown is Shutdown.RESTART):
             return self._pending("guest-stopping", f"Shutting down on {name}.", self.record.owner)
         return self._pending("booting", f"Booting on {name}.", self.record.owner)
 

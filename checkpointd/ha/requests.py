@@ -341,6 +341,7 @@ class PlanConversion(Request[Conversion]):
     standbys: tuple[str, ...]  # the IDs of the possible ones
     virtio: bool
     file: str = ""  # the xl file to apply. Release 0.3.0 ignores this, so the caller must check the reply's `file`
+    mode: str | None = None  # the guest's own --mode
     timeout = TOOLSTACK_TIMEOUT
 
 

@@ -53,15 +53,19 @@ class _Preview(Operations):
             survey = self._await_standbys(None)
             if survey.find(uuid):
                 return [*results, *self._standbys(survey, survey.state.guests[uuid].spec, survey.owner(uuid))]
-            owner, info, _, _, planned = self._examine(survey, uuid, None, virtio=False)
+            options = {"mode": "disks"} if facts.config.mode == "disks" else {}
+            self._require_release(survey, options)
+            owner, info, _, _, planned = self._examine(survey, uuid, None, virtio=False, mode=options.get("mode"))
             if planned.info:  # the changes replace the advice for each single fault
                 files = [change.partition(": ")[0] for change in planned.changes]
                 removed = [it for it in results if it.code == "autostart" and any(f in it.message for f in files)]
                 results = [it for it in results if not (ends_with_restart(it, facts) or it in removed)]
             codes = {each.code for each in results if each.verdict is Verdict.REFUSED}
             results += (each for each in planned.refusals if each.code not in codes)
-            results += _changes(info.name, planned)
-            results += self._standbys(survey, GuestSpec(info=planned.info), owner) if planned.info else ()
+            results += _changes(info.name, planned, " --mode disks" * bool(options))
+            results += (
+                self._standbys(survey, GuestSpec(info=planned.info, options=options), owner) if planned.info else ()
+            )
         except CheckpointdError as error:
             results.append(failed("cluster", type(error)(str(error).replace(f" {UNCHANGED}", ""))))
         return results
@@ -80,8 +84,8 @@ class _Preview(Operations):
                     yield warning(each.name, each.code, f"{name}: {each.message}", each.hint)
 
 
-def _changes(name: str, planned: Conversion) -> Iterator[CheckResult]:
-    command = f"Run `checkpointd protect {shlex.quote(name)} --restart`. It makes these changes, and "
+def _changes(name: str, planned: Conversion, flags: str) -> Iterator[CheckResult]:
+    command = f"Run `checkpointd protect {shlex.quote(name)}{flags} --restart`. It makes these changes, and "
     command += "restarts the guest once." if planned.restarts else "need not restart the guest."
     for change in planned.changes:
         hint = command * (change == planned.changes[-1])

@@ -147,10 +147,12 @@ class Operations(Procedure):
             self._output.progress("Waiting until a host is ready to be the standby.")
             time.sleep(self.interval)
 
-    def _examine(self, survey: Survey, name: str, wanted: Host | None, *, virtio: bool, file: str = "") -> NewGuest:
+    def _examine(
+        self, survey: Survey, name: str, wanted: Host | None, *, virtio: bool, file: str = "", mode: str | None = None
+    ) -> NewGuest:
         """Find the running guest `name` that is to join the cluster, and have its host plan the changes that it needs.
         `wanted` is the standby that the operator has named, and `virtio` requests a conversion to a virtio guest.
-        `file`: see Restart.
+        `file`: see Restart. `mode`: the guest's own --mode.
         """
         owner, info = self._locate(survey, name)
         if known := survey.find(info.uuid):
@@ -166,7 +168,7 @@ class Operations(Procedure):
         if wanted:
             self._require_available(survey, wanted, owner, info.name)
         standbys = [wanted] if wanted else survey.candidates(owner.id, info.uuid)
-        request = requests.PlanConversion(info.uuid, tuple(host.id for host in standbys), virtio, file)
+        request = requests.PlanConversion(info.uuid, tuple(host.id for host in standbys), virtio, file, mode)
         planned = self._client.rpc.call(owner, request)
         if file and planned.info and os.path.realpath(planned.file) != os.path.realpath(file):
             raise UsageError(f"The agent of {owner.name} is too old to apply {file}. {UNCHANGED} Restart checkpointd.")
@@ -199,15 +201,15 @@ class Operations(Procedure):
             self._output.line(_way_back(new, backup))
 
     def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, restart: Restart | None) -> str:
-        new = self._examine(
-            survey, name, wanted, virtio=bool(restart and restart.virtio), file=restart.file if restart else ""
-        )
+        self._require_release(survey, options)
+        virtio, file = (restart.virtio, restart.file) if restart else (False, "")
+        new = self._examine(survey, name, wanted, virtio=virtio, file=file, mode=options.get("mode"))
         owner, info, term, _, planned = new
         if planned.refusals or planned.info is None:
             reasons = (f"{each.name}: {each.message} {each.hint}".rstrip() for each in planned.refusals)
             raise UnsupportedGuestError("\n  ".join([f"{info.name} cannot be protected. {UNCHANGED}", *reasons]))
         spec, changes = GuestSpec(info=planned.info, options=options), planned.changes if restart else ()
-        self._require_mode(survey, spec, owner)
+        self._require_mode(spec, owner)
         if changes or planned.restarts:
             self._output.line("\n  ".join([f"Changes on {owner.name}:", *planned.changes]))
             self._output.data["changes"] = list(planned.changes)
@@ -253,7 +255,8 @@ class Operations(Procedure):
         if wanted and wanted.id == spec.preferred_standby and (wanted.drain or wanted.id not in survey.reports):
             wanted = None  # the agents replace it, and may not have done so yet
         if spec.options != guest.spec.options:
-            self._require_mode(survey, spec, survey.owner(uuid))
+            self._require_release(survey, options)
+            self._require_mode(spec, survey.owner(uuid))
             if survey.guest(uuid).primary:
                 self._require_reloadable(spec, survey.owner(uuid))
         needs_standby = guest.record.standby is None and spec.desired is Desired.RUNNING
@@ -303,13 +306,16 @@ class Operations(Procedure):
                     f"The options of {guest.name} are stored, but not in effect. {problem or guest.detail}"
                 )
 
-    def _require_mode(self, survey: Survey, spec: GuestSpec, owner: Host) -> None:
-        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode, here or after a failover."""
+    def _require_release(self, survey: Survey, options: Options) -> None:
+        """Raise UnsupportedGuestError if a host's release lacks the --mode in `options`. The guest may run there."""
         outdated = sorted(host.name for host in survey.hosts_up if not survey.reports[host.id].mirrors)
-        if spec.mirrors_only and outdated:
+        if options.get("mode") == "disks" and outdated:
             raise UnsupportedGuestError(
                 f"The release of checkpointd on {' and '.join(outdated)} has no --mode disks. {UNCHANGED} Upgrade it."
             )
+
+    def _require_mode(self, spec: GuestSpec, owner: Host) -> None:
+        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode."""
         if spec.options.get("mode") != "colo":
             return
         try:

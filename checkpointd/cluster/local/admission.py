@@ -49,16 +49,18 @@ def plan(
     primary's configuration is invalid.
     """
     flags = argparse.Namespace(uuid=info.uuid, unsafe_disk="no", unsafe_output="no")  # a cluster allows neither
-    facts, _ = gather_local(host_config.load(PrimaryOptions, flags, environment))
+    flags.mode = request.mode
+    options = host_config.load(PrimaryOptions, flags, environment)
+    (facts, _), memory = gather_local(options), options.mode != "disks"
     refusals = [each for each in run_checks(facts) if each.verdict is Verdict.REFUSED]
     remaining = [each for each in refusals if not ends_with_restart(each, facts)]
     standbys = [cpu for host, cpu in cpus.items() if host in request.standbys and cpu.vendor == info.cpu.vendor]
-    if standbys and not any(map(info.cpu.fits, standbys)):
+    if memory and standbys and not any(map(info.cpu.fits, standbys)):
         refusals.append(check_cpu(info, standbys[0], [*cpus.values()]))
     try:
         restart = remaining != refusals
         planned = hypervisor.plan_conversion(
-            info, [*cpus.values()], restart=restart, virtio=request.virtio, named=request.file
+            info, [*cpus.values()], restart=restart, virtio=request.virtio, named=request.file, memory=memory
         )
         hypervisor.require_allowed(planned.info or info)  # the next boot here is from the spec
     except CheckpointdError as error:

@@ -17,7 +17,7 @@ from checkpointd.util.errors import HypervisorError, UsageError, VolumeError
 
 def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, edit: Edit) -> Definition:
     """Return the guest's definition with `edit` applied. Raises a CheckpointdError if this owner could not boot it."""
-    definition = hypervisor.redefine(lifecycle.to_boot(spec), edit)
+    definition = hypervisor.redefine(lifecycle.to_boot(spec), edit, memory=not spec.mirrors_only)
     if not definition.differences:
         return definition
     old, new = spec.info, definition.info

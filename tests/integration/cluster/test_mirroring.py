@@ -17,6 +17,13 @@ from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clock
 
 pytestmark = pytest.mark.slow
 
+# Run at the start of each process. An embedded guest then resembles a PV guest, whose memory cannot be replicated.
+WITHOUT_CHECKPOINTS = """
+from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
+from checkpointd.util.problem import Problem
+EmbeddedDomain.memory_problem = Problem("unknown-guest-type", "Its type has no checkpoints.")
+"""
+
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
@@ -82,3 +89,18 @@ def test_mode_changes_within_one_session_and_a_drain_stays_live(directory: Path)
         assert ("web is mirrored by gamma." in output, "cannot move live" in output) == (True, False), output
         assert surviving_keys(transport) == ["saved", "unsaved"]
         assert beta.status("primary")["mode"] == "disks"
+
+
+def test_guest_that_cannot_move_live_is_shut_down_and_boots_on_its_standby(
+    directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_CHECKPOINTS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with ClusterRig(directory, ("alpha", "beta"), members=1) as rig, closing(mirror(rig.hosts["alpha"])) as transport:
+        beta = rig.hosts["beta"]
+        write_keys(transport)
+        output = beta.run("switchover", "web")
+        assert output.index("web cannot move live") < output.index("web now runs on beta"), output
+        assert "web is mirrored by alpha." in output
+        assert surviving_keys(transport) == ["saved"]
+        assert "Switchover from alpha to beta" in beta.run("history", "web")

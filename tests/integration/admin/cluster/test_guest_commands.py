@@ -857,7 +857,7 @@ def test_switchover_moves_a_guest_whose_volume_path_has_changed(
 @pytest.mark.parametrize("command", ["switchover web", "drain alpha"])
 def test_move_names_a_reboot_in_advance(protected: FakeCluster, command: str) -> None:
     assert "cannot move live" not in protected.run(f"{command} --dry-run")[1]
-    protected.alpha.memory_problem = Problem("unsupported-guest", "It is a PV guest.")
+    protected.alpha.memory_problem = Problem("unknown-guest-type", "It is a PV guest.")
     before = protected.store.read()
     code, output = protected.run(f"{command} --dry-run")
     assert (code, protected.store.read()) == (0, before)
