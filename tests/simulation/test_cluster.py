@@ -23,6 +23,8 @@ from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.event_loop import ViolationError
 from tests.support.simulation.schedules import apply_all
 
+WITHOUT_DISK_EPOCHS = "protocol a 17"  # so that a lack of memory costs the whole replica
+
 
 @pytest.fixture
 def world() -> Cluster:
@@ -308,8 +310,9 @@ def test_both_hosts_lose_power_and_standby_reaches_etcd_late_standby_boots(world
 
 
 @pytest.mark.parametrize("quorum", [True, False], ids=["later-term", "same-term"])
-def test_owner_continues_alone_then_fails_outdated_standby_never_boots(world: Cluster, quorum: bool) -> None:
+def test_owner_continues_alone_then_fails_outdated_standby_never_boots(quorum: bool) -> None:
     """Without quorum, only the standby's own record can show that its disks are outdated."""
+    world = Cluster(setup=WITHOUT_DISK_EPOCHS)
     a, b, c = world.hosts
     c.power_off()
     world.etcd.quorum = quorum
@@ -326,7 +329,8 @@ def test_owner_continues_alone_then_fails_outdated_standby_never_boots(world: Cl
     assert (world.serving(100), b.create_domain(), causes(world)) == ([], False, [])
 
 
-def test_standby_cannot_store_that_it_is_outdated_only_a_new_term_unblocks(world: Cluster) -> None:
+def test_standby_cannot_store_that_it_is_outdated_only_a_new_term_unblocks() -> None:
+    world = Cluster(setup=WITHOUT_DISK_EPOCHS)
     a, b, _ = world.hosts
     world.etcd.quorum, b.store.condition, b.memory_full = False, "unsynced", True
     world.run(2)

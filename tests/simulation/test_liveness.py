@@ -478,7 +478,7 @@ def test_cluster_returns_a_guest_with_its_memory_to_storage_that_works_again() -
 def test_guest_boots_on_its_standby_if_its_owner_cannot_replace_its_engine(commands: str) -> None:
     world = Cluster()
     apply_all(world, f"wait 3; {commands}; wait 150")
-    assert (world.history.count("b: guest boots"), world.history[-1]) == (1, "client: replies from b")
+    assert (world.history.count("b: guest boots"), world.serving(1)) == (1, [world.host("b")])
 
 
 @pytest.mark.usefixtures("unkillable_engines")
@@ -655,7 +655,7 @@ def test_guest_does_not_boot_unknown_to_a_standby_that_has_its_last_writes() -> 
 
 
 def test_guest_reboots_without_quorum_once_its_standby_is_outdated() -> None:
-    world = Cluster()
+    world = Cluster(setup="protocol a 17")  # so that a lack of memory costs the whole replica
     apply_all(world, "quorum lost; memory b full; wait 3; power-off b; guest a reboot; wait 3")
     assert world.serving(1)
 

@@ -32,12 +32,17 @@ LOSSES_OF_THE_REPLICA = (
 )
 
 
+def pair_for(commands: str) -> Pair:
+    """Return a new pair. A lack of memory costs the whole replica only in a session without disk epochs."""
+    return Pair(setup="protocol b 17" if "memory b full" in commands else "")
+
+
 def run(monkeypatch: pytest.MonkeyPatch, commands: str) -> Pair:
     """Apply the commands to a new pair, whose random IDs and times are the same in each call."""
     ids = count()
     monkeypatch.setattr(ownership, "secrets", SimpleNamespace(token_hex=lambda _: f"{next(ids):016x}"))
     monkeypatch.setattr(ownership, "time", SimpleNamespace(time=lambda: 1.0))
-    world = Pair()
+    world = pair_for(commands)
     apply_all(world, commands)
     return world
 
@@ -90,7 +95,7 @@ def test_idle_guest_and_outdated_standby_leave_the_same_storage_if_the_owners_vo
 @pytest.mark.parametrize("loss", LOSSES_OF_THE_REPLICA)
 def test_guest_serves_after_the_loss_of_its_replica_although_nothing_can_be_stored(loss: str) -> None:
     """With a failed state directory, these would be outages if its host had to store that the standby is outdated."""
-    world = Pair()
+    world = pair_for(loss)
     apply_all(world, f"drop Epoch; {loss}; wait 2")
     assert world.serving(1) == [world.host("a")]
 
