@@ -540,7 +540,8 @@ class SecondaryService:
             if problem and problem.code == "insufficient-memory" and self._drills.release_memory(info.name):
                 return  # the engine repeats it
             if problem and hello.mirrors and problem.code in _MEMORY_ONLY:
-                problem = None  # the disks are still replicated, and MEMORY_REQUEST gets this problem
+                # The disks are still replicated, unless a later rule fails too. MEMORY_REQUEST gets this problem.
+                problem = self._readiness.problem_without_blocking(info, admitted=True, memory=False)
             # The primary of an earlier session may have blocked output. It must unblock that and retry, not exit.
             retried = (*_INCOMPATIBLE, "insufficient-memory") if record.is_standby else _INCOMPATIBLE
             if problem and not (problem.code in retried and idle):

@@ -29,7 +29,7 @@ POLL_SHARE: Final = 0.05  # of the time, at most, that polls may take until thei
 _PROGRESS: Final = {
     DrillPhase.CHECKING: "Waiting for the readiness check.",
     DrillPhase.COPYING: "Copying the replica: {percent}%.",
-    DrillPhase.RESUMING: "Resuming the copy.",
+    DrillPhase.RESUMING: "Starting the copy.",
     DrillPhase.PROBING: "Running the probe.",
     DrillPhase.CONFIRMING: "Checking the copy and the volumes.",
 }

@@ -20,7 +20,7 @@ TIMEOUT: Final = MINUTE  # ns; a guest resumes within seconds
 MIN_BUFFER: Final = 1 << 20  # bytes; the largest single write to an overlay
 
 DESCRIPTION = f"""\
-Test that a guest would fail over. The standby resumes a copy of the replica, with private disk writes and an isolated
+Test that a guest would fail over. The standby starts a copy of the replica, with private disk writes and an isolated
 network. It verifies that the copy runs, runs a probe against it if there is one, and removes it.
 
 The guest stays protected, and a real failover takes precedence. The standby needs free memory for the copy. `status`,
@@ -42,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--timeout",
         type=parse_duration,
         metavar="TIME",
-        help="the time for the copy to resume, and again for the probe (default: 1m, multiplied by timeout-factor)",
+        help="the time for the copy to start, and again for the probe (default: 1m, multiplied by timeout-factor)",
     )
     other = arguments.other_options(parser)
     other.add_argument(

@@ -60,7 +60,7 @@ class DrillResult:
         if self.problem:
             return f"The drill {'has failed' if self.outcome is DrillOutcome.FAILED else 'was aborted'}. {self.problem}"
         probe = "The probe has succeeded" if self.probed else "No probe was run"
-        return f"The drill has passed. A copy has resumed from epoch {self.epoch}: {self.evidence}. {probe}."
+        return f"The drill has passed. A copy has started from epoch {self.epoch}: {self.evidence}. {probe}."
 
 
 @serializable

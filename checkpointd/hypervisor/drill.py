@@ -26,6 +26,7 @@ class CopySpec:
     # The copy's disks; None: the guest has none. Their content is final only from DrillCopy.start() on, so nothing may
     # cache an earlier read. The secondary unblocks the overlay before DrillCopy.close(), and closes it afterwards.
     overlay: DiskOverlay | None
+    boots: bool = field(default=False, kw_only=True)  # the guest is mirrored: boot() replaces write() and start()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +70,13 @@ class DrillCopy(Protocol):
         """Load CPU and device `state` into the drill's copy, free its pages outside `state.populated`, and run it."""
         ...
 
+    def boot(self) -> None:
+        """Boot the copy from its disks."""
+        ...
+
     def verify(self, timeout: float) -> str:
-        """Wait up to `timeout` seconds for evidence that the guest's own code has resumed, and return it as a clause,
-        e.g. "it has reconnected 1 disk and 1 network interface". Raises HypervisorError without such evidence.
+        """Wait up to `timeout` seconds for evidence that the guest's own code has resumed or booted, and return it as
+        a clause, e.g. "its kernel runs". Raises HypervisorError without such evidence.
         """
         ...
 

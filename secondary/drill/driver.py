@@ -79,7 +79,7 @@ class DrillDriver:
         if self._current:
             return f"A drill of {self._current.guest.name} is in progress on this host. Retry when it has ended."
         if guest.state is not SecondaryState.STANDBY or guest.session is None:
-            return f"The replica's state is {guest.state}. Retry when `checkpointd status` shows the guest protected."
+            return f"The replica's state is {guest.state}. Retry when `checkpointd status` shows it as standby."
         if other := next((each for each in self._guests.statuses() if each.state in m.TAKING_OVER), None):
             return f"This host is taking {other.name} over. Retry when that guest runs."
         shortage, displaced = self._host.readiness.drill_shortage(guest.session[1].info, 2 * settings.buffer)

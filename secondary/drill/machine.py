@@ -125,7 +125,7 @@ class DrillMachine:
             case DrillPhase.CHECKING, Checked(Problem() as problem) if problem.code != "readiness-check-pending":
                 return failure(f"The guest could not fail over now. {problem}")
             case DrillPhase.PROBING, ProbeExited(status) if status:
-                return failure(f"The copy has resumed, but the probe has exited with status {status}")
+                return failure(f"The copy has started, but the probe has exited with status {status}")
             case DrillPhase.PROBING, Tick() if now_ns - self._entered_ns > self._settings.timeout_ns:
                 return failure(f"The probe has not exited within {format_duration(self._settings.timeout_ns)}")
         return None

@@ -22,8 +22,6 @@ log = logging.getLogger(__name__)
 class DrillSteps:
     """Owns the snapshot, the disk overlay and the copy of one drill."""
 
-    _state: EpochState  # set by copy()
-
     def __init__(
         self, backend: DrillBackend, settings: DrillSettings, verify_volumes: Callable[[], Problem | None]
     ) -> None:
@@ -34,6 +32,7 @@ class DrillSteps:
         self._copied = 0  # pages
         self._overlay: DiskOverlay | None = None
         self._copy: DrillCopy | None = None
+        self._state: EpochState | None = None  # set by copy(), unless the copy is booted
 
     # ------------------------------------------------------------ on any thread, without blocking
 
@@ -70,15 +69,19 @@ class DrillSteps:
         return self.problem() or event
 
     def copy(self) -> Event:
-        """Create the drill's copy of the guest, and fill its memory from the replica's snapshot."""
+        """Create the drill's copy of the guest, and fill its memory from the replica's snapshot, if that has any."""
         snapshot = self.snapshot
         snapshot.wait_attached()
         self._overlay = DiskOverlay(snapshot.disks, self._settings.buffer) if snapshot.disks else None
-        self._copy = self._backend.copy(CopySpec(snapshot.info, snapshot.static_records, snapshot.pages, self._overlay))
+        boots = snapshot.disk_epoch is not None
+        spec = CopySpec(snapshot.info, snapshot.static_records, snapshot.pages, self._overlay, boots=boots)
+        self._copy = self._backend.copy(spec)
         if problem := self.problem():  # interrupt() may have found no copy
             return problem
         self._copy.create()
         failpoints.point("drill.created")
+        if snapshot.disk_epoch is not None:
+            return Copied(snapshot.disk_epoch)
         self._state = snapshot.copy(self._write)
         failpoints.point("drill.copied")
         return Copied(self._state.epoch)
@@ -93,7 +96,10 @@ class DrillSteps:
     def resume(self) -> Event:
         """Start the drill's copy of the guest, wait for evidence that it runs, and prepare the probe's network."""
         assert self._copy is not None, "copy() has set it"
-        self._copy.start(self._state)
+        if self._state is None:
+            self._copy.boot()
+        else:
+            self._copy.start(self._state)
         failpoints.point("drill.started")
         evidence = self._copy.verify(self._settings.timeout_ns / SECOND)
         if self._settings.probe:
@@ -108,7 +114,7 @@ class DrillSteps:
         if problem := self._verify_volumes():
             return failure(f"The replica is damaged. {problem}")
         if reason := self._copy.ended():
-            return failure(f"The copy has resumed, but then {reason}")
+            return failure(f"The copy has started, but then {reason}")
         return Confirmed()
 
     def remove(self) -> Removed:

@@ -368,13 +368,14 @@ class GuestDriver:
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
             case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # the primary repeats it
                 self._check_replica(at_once=True)
-                self._monitor.check_switchover(self._hello.info)
+                self._monitor.check_switchover(self._hello.info, memory=self.machine.session.has_memory)
 
     def _shortage(self) -> Problem | None:
         """Return why this host cannot keep a replica of the guest's memory, or None. Never blocks."""
         session = self.machine.session
         has_checkpoint = session.has_memory and session.replica_epoch is not None
-        return self._host.readiness.problem_without_blocking(self._hello.info, admitted=has_checkpoint)
+        shortage = self._host.readiness.problem_without_blocking(self._hello.info, admitted=has_checkpoint)
+        return shortage or self._monitor.incompatibility
 
     def _storage_stalled(self, message: messages.Message) -> ev.StorageStalled | None:
         """Return StorageStalled if I/O to the guest's storage hangs, or has delayed an ack for io_stall.CLIENT_WAIT s.
@@ -832,12 +833,16 @@ class GuestDriver:
         match event:
             case FenceChecked() if problem := self._monitor.on_fence_checked(event):
                 self._raise_alarm(problem)
-            case HostChecked(problem) if self._monitor.on_host_checked(event):
-                if problem:
+            case HostChecked() if self._monitor.on_host_checked(event):
+                if problem := self._monitor.host_problem:
                     self._raise_alarm(problem)
                 else:
                     self._guests.publish(self.uuid)
                     log.info("%s: This host has what the guest needs to run here.", self.label)
+        # QEMU's version is known only from this check, so an attempt may have begun. A boot is the better failover.
+        if (problem := self._monitor.incompatibility) and self._connections.hello:
+            report = messages.MemoryReport(self.machine.session.attempt, problem=problem)
+            self._handle(ev.MemoryOpened(self._hello.session, report))
 
     # ------------------------------------------------------------ commands
 

@@ -24,6 +24,8 @@ REPLICA_CHECK_NS: Final = 1_000_000_000  # the check of the replica's domain cos
 # 30 s in the queue for it, and 20 s for xl.
 CHECK_HUNG_NS: Final = 90_000_000_000
 CLOSE_TIMEOUT: Final = 2.0  # s; a hung check is abandoned after this time
+# The results of the readiness check with which no checkpoint could ever be resumed here.
+_INCOMPATIBLE: Final = ("cpu-features-missing", "peer-version-older", "peer-machine-differs")
 CHECK_PENDING: Final = Problem(
     "readiness-check-pending",
     "The first failover readiness check is still running.",
@@ -43,7 +45,8 @@ class FenceChecked:
 class HostChecked:
     """The result of the periodic test of the fence device and this host's resources."""
 
-    problem: Problem | None
+    problem: Problem | None  # for the promotion of a checkpoint
+    boot_problem: Problem | None  # for the boot of a mirrored guest
     needs: object = None  # see _needs()
 
 
@@ -86,7 +89,7 @@ class FailoverMonitor:
         self._events = jobs.events
         self._host_check = JobThread(f"monitor-{uuid[:8]}")
         self._host_check_started_ns = 0
-        self._host_problem: Problem | None = CHECK_PENDING  # changes together with its alarm
+        self._checked = HostChecked(CHECK_PENDING, CHECK_PENDING)  # changes together with its alarm
         self._needs: object = None  # of the last session's domain
         self._must_repeat = False  # the last check of the host was for other needs
         self._switchover_check = JobThread(f"switchover-{uuid[:8]}")
@@ -97,7 +100,7 @@ class FailoverMonitor:
         it.
         """
         if _needs(info) != self._needs:
-            self._needs, self._host_problem = _needs(info), CHECK_PENDING
+            self._needs, self._checked = _needs(info), HostChecked(CHECK_PENDING, CHECK_PENDING)
         self._fencer_jobs.submit(
             lambda: FenceChecked(self._fencer.start_session(info, address, needs_fence=needs_fence), new_session=True)
         )
@@ -130,11 +133,11 @@ class FailoverMonitor:
         if self.due_ns is not None:
             self.due_ns = self._clock()
 
-    def check_switchover(self, info: DomainInfo) -> None:
+    def check_switchover(self, info: DomainInfo, *, memory: bool = True) -> None:
         """Start a background check that this host could start the guest now, as a switchover requires, unless one is
-        running. The result is queued as the event SwitchoverChecked.
+        running. The result is queued as the event SwitchoverChecked. Without `memory`, the guest would be booted.
         """
-        self._switchover_check.start(lambda: self._events.put(self._check_switchover(info)))
+        self._switchover_check.start(lambda: self._events.put(self._check_switchover(info, memory=memory)))
 
     def on_fence_checked(self, event: FenceChecked) -> Problem | None:
         """Store the result of a check that the primary's host can be fenced, and schedule the next check. Return the
@@ -152,12 +155,23 @@ class FailoverMonitor:
             self._must_repeat = True
             self.check_soon()
             return False
-        before, self._host_problem = self._host_problem, event.problem
-        return event.problem != before
+        before, self._checked = self.host_problem, event
+        return self.host_problem != before
+
+    @property
+    def host_problem(self) -> Problem | None:
+        """Why the fence device or this host's resources would fail a failover, at the guest's present level."""
+        return self._checked.boot_problem if self._worker.would_boot else self._checked.problem
+
+    @property
+    def incompatibility(self) -> Problem | None:
+        """Why this host's Xen, CPU or QEMU could not resume the guest, so that only its disks are worth replicating."""
+        problem = self._checked.problem
+        return problem if problem and problem.code in _INCOMPATIBLE else None
 
     def problem(self) -> Problem | None:
         """Return why a failover would fail now."""
-        return self.fence_problem or self._hung() or self._host_problem or self._worker.problem()
+        return self.fence_problem or self._hung() or self.host_problem or self._worker.problem()
 
     def storage_stall(self) -> Problem | None:
         """Describe hung I/O to the guest's volumes. Thread-safe."""
@@ -182,15 +196,21 @@ class FailoverMonitor:
     def _check_host(self, info: DomainInfo) -> HostChecked:
         try:
             fence, host = self._fencer.test_fence(), self._readiness.problem(info, strict=True)
+            boot = self._readiness.problem(info, strict=True, memory=False) if host and info.disks else host
         except Exception as error:  # a bug in the check must not end the protection of any guest
             log.exception("The failover readiness check failed unexpectedly. Replication continues. %s", BUG_HINT)
             text = f"The failover readiness check failed unexpectedly: {error!r}."
-            return HostChecked(Problem("readiness-check-failed", text, BUG_HINT))
-        return HostChecked(Problem(fence.code, f"{fence} {host}") if fence and host else fence or host)
+            fence, host, boot = Problem("readiness-check-failed", text, BUG_HINT), None, None
 
-    def _check_switchover(self, info: DomainInfo) -> SwitchoverChecked:
+        def with_fence(problem: Problem | None) -> Problem | None:
+            return Problem(fence.code, f"{fence} {problem}") if fence and problem else fence or problem
+
+        return HostChecked(with_fence(host), with_fence(boot))
+
+    def _check_switchover(self, info: DomainInfo, *, memory: bool) -> SwitchoverChecked:
         try:
-            problem = self.storage_stall() or self._worker.problem() or self._readiness.problem(info, strict=True)
+            problem = self.storage_stall() or self._worker.problem()
+            problem = problem or self._readiness.problem(info, strict=True, memory=memory)
         except Exception as error:  # the check changes nothing, so only the switchover fails
             problem = problems.internal_error(error)
             log.exception("The switchover is declined. %s", problem)

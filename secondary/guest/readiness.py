@@ -25,7 +25,18 @@ from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY, PER_PFN, availabl
 from checkpointd.native import checksums
 from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.replica import spill
-from checkpointd.util.check_result import MIB, CheckResult, Verdict, first_refusal, mib, ok, refused, unknown, warning
+from checkpointd.util.check_result import (
+    MIB,
+    CheckResult,
+    Verdict,
+    first_refusal,
+    mib,
+    ok,
+    refused,
+    unknown,
+    warning,
+    without_memory,
+)
 from checkpointd.util.cpu_policy import CpuPolicy, cpuid_setting
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError, RefusedError, problem_of
@@ -70,9 +81,9 @@ class HostFacts:
 # -------------------------------------------------------------------- the rules
 
 
-def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterator[CheckResult]:
+def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False, memory: bool = True) -> Iterator[CheckResult]:
     """Check whether `host` could keep and start the guest, and yield the result of each rule that applies. `colo` can
-    add a warning, but never a refusal.
+    add a warning, but never a refusal. Without `memory`, check only that it could boot the guest, as a mirrored one.
     """
     if guest.hypervisor != host.hypervisor:
         message = f"The guest needs the hypervisor {guest.hypervisor}, but the secondary uses {host.hypervisor}."
@@ -83,24 +94,44 @@ def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterato
         yield _refused("guest", Problem("standby-is-owner", message, "Set --secondary to another host."))
     if too_large := guest.p2m_problem:
         yield _refused("address space", replace(too_large, hint="Restart the guest."))
-    elif guest.nr_pfns * MEMORY_PER_PFN > host.memory_total:
+    elif memory and guest.nr_pfns * MEMORY_PER_PFN > host.memory_total:
         message = f"The guest's address space ({guest.nr_pfns} pfns) is too large for the secondary's host."
         yield _refused("memory", Problem("insufficient-memory", message, "Add memory to that host."))
     elif host.capacity:
-        yield _memory(guest, host, host.capacity, colo=colo)
+        yield _memory(guest, host, host.capacity, colo=colo) if memory else _boot_memory(guest, host, host.capacity)
+    yield from _compatibility(guest, host) if memory else map(without_memory, _compatibility(guest, host))
+    if host.obstacle:
+        yield _refused("restore", host.obstacle)
+    yield from (_refused("disk space", problem) for problem in _disk_shortages(guest, host))
+    yield from _spill_space(guest, host) if memory else ()
+
+
+def _compatibility(guest: DomainInfo, host: HostFacts) -> Iterator[CheckResult]:
+    """Check that the host's Xen, CPU and QEMU could resume the guest. A boot works with any."""
     if host.capacity and host.capacity.xen:
         yield _version("Xen", guest.xen_version, host.capacity.xen)
         yield check_cpu(guest, host.capacity.cpu, host.other_cpus)
     if guest.emulator is not None and host.emulator is not None:
         yield _version("QEMU", guest.emulator, host.emulator, same_series=guest.needs_same_series)
-    if host.obstacle:
-        yield _refused("restore", host.obstacle)
-    yield from (_refused("disk space", problem) for problem in _disk_shortages(guest, host))
-    yield from _spill_space(guest, host)
 
 
 def _refused(name: str, problem: Problem) -> CheckResult:
     return refused(f"peer {name}", problem.code, problem.message, problem.hint, RefusedError)
+
+
+def _boot_memory(guest: DomainInfo, host: HostFacts, capacity: Capacity) -> CheckResult:
+    """Check that the host has the memory to boot the guest, once any replica of it is freed."""
+    ram, own = guest.ram_pages * PAGE_SIZE, host.replicas.get(guest.uuid)
+    others = [each for uuid, each in host.replicas.items() if uuid != guest.uuid]
+    if capacity.xen:
+        needed, free = _domain_growth(ram, guest.vcpus, capacity.domains.get(guest.uuid)), _unassigned(others, capacity)
+    else:
+        needed = max(0, ram - (own.replica_bytes if own else 0) - host.retained.get(guest.uuid, 0))
+        free = max(0, capacity.memory_free - _reserved(others, capacity))
+    message = f"A boot of the guest needs another {mib(needed)} on the secondary, where {mib(free)} are available."
+    if needed > free:
+        return _refused("memory", Problem("insufficient-memory", message, "Stop a guest there, or add memory."))
+    return ok("peer memory", message)
 
 
 def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: bool) -> CheckResult:
@@ -121,7 +152,8 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     if reserved:
         message += f" Other replicas have reserved {mib(reserved)}."
     # A Xen guest is started in a complete replica as it is. An embedded guest makes it grow, as does `configure`.
-    is_startable = bool(capacity.xen and own and own.committed_epoch is not None and ram <= own.reserved_bytes)
+    is_complete = own is not None and own.committed_epoch is not None and own.copy_to_promote != "disks"
+    is_startable = bool(capacity.xen and own and is_complete and ram <= own.reserved_bytes)
     if needed > free and not is_startable:
         return _refused("memory", Problem("insufficient-memory", message, "Add memory there."))
     if guest.emulator is not None and capacity.memory_free < EMULATOR_MEMORY:
@@ -323,7 +355,9 @@ def _spill_space(guest: DomainInfo, host: HostFacts) -> Iterator[CheckResult]:
 
 
 class ReadinessCheck:
-    """Checks whether this host could keep a guest's replica, and start the guest from it. Thread-safe."""
+    """Checks whether this host could keep a guest's replica, and start the guest from it. Thread-safe. Each argument
+    `memory` is as for assess().
+    """
 
     def __init__(
         self,
@@ -346,23 +380,24 @@ class ReadinessCheck:
         self._most_available = available_memory()
         self._spill_warning_logged = False
 
-    def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
+    def results(self, guest: DomainInfo, *, colo: bool = False, memory: bool = True) -> list[CheckResult]:
         """Check whether this host could keep and start the guest, and return each rule's result. `colo`: also count the
         memory of a secondary VM. Takes about a second, and blocks if a file system hangs.
         """
         facts = self._configured(guest, resolve=True)
-        if first_refusal(assess(guest, replace(facts, is_guests_host=False))) is None:  # a probe runs guest settings
+        # A probe runs guest settings.
+        if first_refusal(assess(guest, replace(facts, is_guests_host=False), memory=memory)) is None:
             try:
                 facts = reclaimed(guest, self._measured(self._probed(guest, facts)))
             except HypervisorError as error:
                 facts = replace(facts, obstacle=problem_of(error))
-        return list(assess(guest, facts, colo=colo))
+        return list(assess(guest, facts, colo=colo, memory=memory))
 
-    def problem(self, guest: DomainInfo, *, strict: bool = False) -> Problem | None:
+    def problem(self, guest: DomainInfo, *, strict: bool = False, memory: bool = True) -> Problem | None:
         """Return the first reason why this host could not keep the guest's replica or start the guest, or None. With
         `strict`, an inconclusive test counts as a reason. May block. Also logs, once, a lack of space for spill files.
         """
-        results = self.results(guest)
+        results = self.results(guest, memory=memory)
         for each in results:
             if each.code == "peer-spill-space-low" and not self._spill_warning_logged:
                 self._spill_warning_logged = True
@@ -371,13 +406,17 @@ class ReadinessCheck:
         problems = (Problem("readiness-check-failed", each.message, each.hint) for each in unknowns)
         return first_refusal(results) or next(problems, None)
 
-    def problem_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Problem | None:
+    def problem_without_blocking(
+        self, guest: DomainInfo, *, admitted: bool = False, memory: bool = True
+    ) -> Problem | None:
         """Return the first reason why this host could not be the guest's standby, or None. Skips the tests that could
         block the calling thread, and those of free capacity if the guest is `admitted` here already.
         """
-        return first_refusal(self.results_without_blocking(guest, admitted=admitted))
+        return first_refusal(self.results_without_blocking(guest, admitted=admitted, memory=memory))
 
-    def results_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Iterator[CheckResult]:
+    def results_without_blocking(
+        self, guest: DomainInfo, *, admitted: bool = False, memory: bool = True
+    ) -> Iterator[CheckResult]:
         """Test whether this host could be the guest's standby, without using a file system or another process.
 
         `admitted`: the guest has a replica here or has failed over, so skip the tests of free capacity too. Its primary
@@ -387,7 +426,7 @@ class ReadinessCheck:
         if not admitted:
             with suppress(HypervisorError):  # a refusal ends the primary, and problem() reports an error that lasts
                 facts = reclaimed(guest, self._measured(facts))
-        return assess(guest, facts)
+        return assess(guest, facts, memory=memory)
 
     def displaced_by(self, guest: DomainInfo) -> list[str]:
         """Return the UUIDs of the guests whose retained memory has to be freed for this guest's replica. The list is

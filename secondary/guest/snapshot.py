@@ -40,6 +40,7 @@ class ReplicaSnapshot:
         """
         self.ended = ""  # why it can no longer be read, as a sentence
         self.disks: DiskSnapshot | None = None  # None: the guest has none
+        self.disk_epoch: int | None = None  # set if the snapshot has only disks
         self._limit = limit
         self._decided = threading.Event()  # attached or ended
         self._replica: Replica | None = None
@@ -54,6 +55,17 @@ class ReplicaSnapshot:
         self.info, self.static_records, self.pages = info, static_records, replica.populated.count()
         self._replica, self._store = replica, store
         self.disks = store.new_snapshot(self._limit) if store else None
+        self._decided.set()
+
+    def attach_disks(self, info: DomainInfo, epoch: int, store: DiskStore) -> None:
+        """Take the snapshot of a mirrored guest, whose `store` has committed `epoch`, and wake the thread in
+        wait_attached(). There are no pages to copy.
+        """
+        self.info, self.static_records, self.pages, self.disk_epoch = info, b"", 0, epoch
+        self.disks = store.new_snapshot(self._limit)
+        store.take_snapshot(self.disks)
+        if self.ended:  # end() may have found no disks to close
+            self.disks.close()
         self._decided.set()
 
     def detach(self, reason: str) -> None:

@@ -156,6 +156,11 @@ class ReplicaWorker:
         return ((self._damage or self._restorer.problem()) if self._checkpoint else None) or self.disks.problem
 
     @property
+    def would_boot(self) -> bool:
+        """Whether a failover would boot the guest, because the session has disk epochs, and there is no checkpoint."""
+        return self._mirrors and self._checkpoint is None
+
+    @property
     def _checkpoint(self) -> Replica | None:
         """The replica's memory, if it has a committed epoch."""
         replica = self._replica
@@ -492,6 +497,8 @@ class ReplicaWorker:
         self._snapshot, replica, guest = snapshot, self._checkpoint, self._committed
         if replica is not None and guest is not None and guest == self._described:
             snapshot.attach(guest.info, guest.static_records, replica, self.disks.store)
+        elif self.would_boot and self._epoch is not None and self._described and self.disks.store:
+            snapshot.attach_disks(self._described.info, self._epoch, self.disks.store)
         else:
             self._detach_snapshot()
 

@@ -79,9 +79,12 @@ class EmbeddedCopy:
         """
         protocol.send_parts(self._channel, {"op": "start"}, (state.context, state.devices, bytes(state.populated)))
 
+    def boot(self) -> None:
+        protocol.send_parts(self._channel, {"op": "boot"}, ())
+
     def verify(self, timeout: float) -> str:
         self._channel.settimeout(timeout)
-        return f"it has answered a request in step {self._call('ping')['step']}"
+        return f"it has {'booted, and ' * self._spec.boots}answered a request in step {self._call('ping')['step']}"
 
     def probe_access(self, address: str) -> ProbeAccess:
         return ProbeAccess(environment={ADDRESS_VARIABLE: self._call("listen")["address"]})
@@ -131,6 +134,8 @@ def _serve(guest: SecondaryGuest, channel: socket.socket, udp: socket.socket) ->
         match protocol.receive_parts(channel):
             case {"op": "start"}, parts:
                 guest.rolled_back(*parts)
+            case {"op": "boot"}, _:
+                guest.boot()
             case {"op": "listen"}, _:
                 udp.bind(("127.0.0.1", 0))
                 protocol.send(channel, {"address": f"127.0.0.1:{udp.getsockname()[1]}"})

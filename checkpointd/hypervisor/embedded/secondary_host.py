@@ -18,13 +18,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import incoming, protocol
 from checkpointd.hypervisor.embedded.host import HostConfig
 from checkpointd.hypervisor.embedded.lib import check, ffi, lib
 from checkpointd.hypervisor.embedded.records import GuestContext
-from checkpointd.hypervisor.embedded.volume import BLOCK
+from checkpointd.hypervisor.embedded.volume import BLOCK, NAME
 from checkpointd.util import codec, failpoints, syscalls
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 
@@ -34,8 +35,9 @@ FRAME_MAX: int = _STEP.size + ADDRESS_BYTES + lib.FORWARDED_MAX  # bytes
 
 # The transmission phase of the NBD protocol (the NBD project's doc/proto.md).
 _NBD_REQUEST = struct.Struct(">IIQQI")  # magic, flags and command, cookie, offset, length
-_NBD_REQUEST_MAGIC, _NBD_WRITE = 0x25609513, 1
+_NBD_REQUEST_MAGIC, _NBD_READ, _NBD_WRITE = 0x25609513, 0, 1
 _NBD_SUCCESS = struct.pack(">IIQ", 0x67446698, 0, 0)  # a simple reply: magic, error, cookie
+_READ_BYTES = 1 << 20  # per request of a boot; a request for each block would be slow
 
 
 class SecondaryGuest:
@@ -80,6 +82,22 @@ class SecondaryGuest:
         os.truncate(self._input_log, 0)
         os.lseek(self._input_log, 0, os.SEEK_SET)
 
+    def boot(self) -> None:
+        """Boot a drill's copy, which reads its entire disk. Raises HypervisorError, also if the disk is corrupt."""
+        assert self._disk is not None, "a mirrored guest has a disk"
+        program, size = str(self._info.config["program"]).encode(), self._info.disks[NAME]
+        check(lib.guest_boot(self._machine, program, UUID(self._info.uuid).bytes, size // BLOCK), "Cannot boot")
+        for offset in range(0, size, _READ_BYTES):
+            length = min(_READ_BYTES, size - offset)
+            self._disk.sendall(_NBD_REQUEST.pack(_NBD_REQUEST_MAGIC, _NBD_READ, 0, offset, length))
+            if self._disk.recv(len(_NBD_SUCCESS), socket.MSG_WAITALL) != _NBD_SUCCESS:
+                raise HypervisorError("The copy cannot read its disk. Check the standby's storage.")
+            data = self._disk.recv(length, socket.MSG_WAITALL)
+            for at in range(0, length, BLOCK):
+                if (block := data[at : at + BLOCK]) != bytes(BLOCK):
+                    self._step(lib.STEP_DISK_READ, ((offset + at) // BLOCK).to_bytes(8, sys.byteorder) + block)
+        self._step(lib.STEP_DISK_READ, (size // BLOCK).to_bytes(8, sys.byteorder))
+
     def execute(self, frame: bytes) -> bytes | None:
         """Repeat the primary VM's execution up to and including the step in `frame`, a record of the packet feed.
         Returns the packet that the guest sends in that step, if any. Raises HypervisorError.
@@ -122,7 +140,7 @@ class SecondaryGuest:
     def _step(self, kind: int, data: bytes) -> bytes:
         check(lib.guest_step(self._machine, kind, data, len(data), self._result), "The copy cannot run")
         if self._result.end:
-            raise HypervisorError("The copy has shut down or crashed. Check what the probe has sent to it.")
+            raise HypervisorError("The copy has shut down or crashed. Check its disk, and what the probe has sent.")
         return bytes(ffi.buffer(self._result.reply, self._result.reply_bytes))
 
     def _write_block(self, slot: int) -> bool:

@@ -30,10 +30,15 @@ SETTINGS = DrillSettings(timeout_ns=86400 * SECOND, buffer=1 << 20)
 
 
 class Site:
-    """A protected kv guest with a disk. This process takes the place of the command."""
+    """A protected or mirrored kv guest with a disk. This process takes the place of the command."""
 
-    def __init__(self, pair: Pair) -> None:
-        self.guest, self.secondary, self.engine = pair.protected(disk=1 << 20)
+    def __init__(self, pair: Pair, *, mirrored: bool = False) -> None:
+        if mirrored:
+            self.guest, self.secondary = pair.guest(disk=1 << 20), pair.secondary()
+            self.engine = pair.engine(self.guest, self.secondary, mode="disks")
+            self.engine.wait("mirrored")
+        else:
+            self.guest, self.secondary, self.engine = pair.protected(disk=1 << 20)
         self.drills = self.secondary.service._drills
         self.client = self.guest.client("client")
         self.client.set("key", "before")
@@ -79,6 +84,25 @@ def test_copy_and_guest_do_not_affect_each_other(site: Site) -> None:
     assert site.secondary.replica(site.guest).equal
 
 
+def test_copy_of_a_mirrored_guest_boots_from_a_snapshot_of_its_disk(pair: Pair) -> None:
+    site = Site(pair, mirrored=True)
+    site.client.set("unsaved", "value")
+    with closing(UdpTransport(site.probing())) as transport:
+        copy = KvClient(transport, "probe", timeout=TIMEOUT)
+        site.client.set("key", "after")
+        site.client.save("key")
+        assert (copy.get("key").value, copy.get("unsaved").value == "value") == ("before", False)
+        copy.set("key", "of the copy")
+        assert not copy.save("key").error
+    assert "has passed. A copy has started from epoch" in (result := site.result(0))
+    assert "it has booted" in result
+
+    site.guest.kill()
+    site.secondary.drop_control_messages()
+    site.secondary.expire(site.guest, "active")
+    assert site.guest.client("reader").get("key").value == "after"
+
+
 def test_damaged_context_or_device_state_fails_the_drill(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = site.secondary.driver(site.guest).worker._replica
     assert replica is not None
@@ -100,9 +124,11 @@ def test_one_changed_bit_fails_the_drill_and_the_replica_is_replaced(site: Site)
         ctypes.c_uint8.from_address(replica.address + pfn * PAGE_SIZE + 99).value ^= 1
         assert f"has failed. The replica is damaged. Page {pfn:#x}" in site.run()
         driver._monitor._replica_due_ns = 0
-        until(lambda: driver.worker._replica is not replica, "the drop of the replica")
-    until(lambda: site.secondary.status(site.guest).state == "standby", "the full sync")
-    assert "has passed" in site.run()
+        until(lambda: site.secondary.status(site.guest).copy_to_promote == "disks", "the drop of the memory")
+    until(lambda: site.secondary.status(site.guest).copy_to_promote == "checkpoint", "the sync of the memory")
+    site.engine.committed()
+    assert driver.worker._replica is not replica
+    assert re.search("has passed.*: it has answered", site.run())
 
 
 @pytest.mark.parametrize("probe_status", [0, None], ids=["probe-exits", "periodic-check-is-first"])
@@ -117,7 +143,7 @@ def test_damaged_volume_fails_the_drill(site: Site, probe_status: int | None) ->
 def test_copy_that_crashes_fails_the_drill_despite_its_probe(site: Site) -> None:
     with closing(UdpTransport(site.probing())) as transport:
         transport.send(b"probe 1 crash")
-    assert "has failed. The copy has resumed, but then" in site.result(0)
+    assert "has failed. The copy has started, but then" in site.result(0)
 
 
 def test_error_or_bug_in_any_step_fails_only_the_drill(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

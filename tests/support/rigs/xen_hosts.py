@@ -58,7 +58,7 @@ _VALUES = itertools.count(0x5EED0001)
 _DIRECTORIES = (
     *("libs", "dev", "nodes/local/domain/0/backend", "var/lib/xen", "var/log/xen", "proc/self/fd", "usr/libexec"),
     *("sys/class/net/eth0", "sys/class/net/xenbr0/bridge", "sys/module/dm_mirror", "sys/module/nbd", "etc/xen/scripts"),
-    "var/run/xen",
+    *("var/run/xen", "usr/lib/xen-4.17/bin"),
 )
 _FILES = {
     **dict.fromkeys(("domains", "events", "web.img", "usr/share/seabios/bios.bin"), ""),
@@ -75,6 +75,7 @@ _PROGRAMS = {
     "bin/losetup": 'for file; do :; done; [ "$1" = --detach ] || echo "$file"',  # a file is its own loop device
     **dict.fromkeys(("usr/libexec/xen-qemu-system-i386", "etc/xen/scripts/qemu-checkpointd"), _QEMU),
     **dict.fromkeys(("bin/checkpointd", "etc/xen/scripts/block-checkpointd", "etc/xen/scripts/vif-bridge"), "exit 1"),
+    "usr/lib/xen-4.17/bin/pygrub": "exit 1",
 }
 
 

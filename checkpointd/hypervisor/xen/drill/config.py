@@ -1,4 +1,4 @@
-"""Derives the libxl configuration of a drill's copy from the guest's (pure).
+"""Derives the libxl configuration of a drill's copy from the guest's.
 
 The virtual hardware stays the same, because the checkpoint has its state. Only the hardware's connections to the host
 change. The result names neither a volume nor a bridge, so no failure of a later step can connect the copy to one.
@@ -25,7 +25,7 @@ _EVENTS: Final = ("on_poweroff", "on_reboot", "on_watchdog", "on_crash", "on_sof
 def require_isolable(config: str) -> None:
     """Raise UnsupportedGuestError if a copy of the guest with `config` (libxl's JSON) could affect the guest."""
     fields = json.loads(config)
-    if settings := unsupported(fields):
+    if settings := unsupported(fields, memory=False):
         raise _refusal(f"it has {', '.join(settings)}, which cannot be isolated", "Remove these settings")
     for disk in fields.get("disks", ()):
         if is_replicated(script := disk.get("script")):
@@ -66,6 +66,17 @@ def copy_config(config: str, name: str, uuid: str, spice_port: int) -> str:
     if (hvm := fields["b_info"].get("type.hvm")) is not None:
         _disconnect_consoles(hvm, spice_port)
     return json.dumps(fields, separators=(",", ":"))
+
+
+def with_overlay_paths(config: str, uuid: str) -> str:
+    """Return the result of copy_config() with the device nodes of the attached overlays. A boot loader in dom0 opens
+    these paths, and udev creates the links in /dev/mapper only later. Raises OSError.
+    """
+    fields = json.loads(config)
+    for disk in fields["disks"]:
+        if is_replicated(disk.get("script")):
+            disk["pdev_path"] = dm.path_of(dm.number(dm.device_name(uuid, disk["vdev"])))
+    return json.dumps(fields)
 
 
 def _disconnect_consoles(settings: dict[str, Any], spice_port: int) -> None:

@@ -25,12 +25,13 @@ from checkpointd.hypervisor.drill import CopySpec, EpochState, ProbeAccess
 from checkpointd.hypervisor.xen.core import temporary
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.drill import removal
-from checkpointd.hypervisor.xen.drill.config import SUFFIX, copy_config, require_isolable
+from checkpointd.hypervisor.xen.drill.config import SUFFIX, copy_config, require_isolable, with_overlay_paths
 from checkpointd.hypervisor.xen.drill.evidence import Evidence
 from checkpointd.hypervisor.xen.drill.state import CopyState
 from checkpointd.hypervisor.xen.restore.memory import MappedMemory
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, PausedDomain
+from checkpointd.hypervisor.xen.shell.creation import run_libxl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.util import failpoints
@@ -74,11 +75,13 @@ class XenDrills:
 
 
 class XenCopy:
-    """The isolated domain NAME--drill, which resumes a copy of a guest's replica. Implements DrillCopy."""
+    """The isolated domain NAME--drill, which resumes or boots a copy of a guest's replica. Implements DrillCopy."""
 
-    _network: IsolatedNetwork  # create() sets this and _memory
-    _memory: MappedMemory
-    _state: CopyState  # set by start()
+    _network: IsolatedNetwork  # create() sets this and the next two
+    _config: str
+    _memory: MappedMemory  # unless the copy boots
+    _domid: int  # set with the domain
+    _state: CopyState  # set when it runs
 
     def __init__(self, host: XenDrills, spec: CopySpec) -> None:
         self.uuid = str(UUID(bytes=temporary.new_handle(temporary.Kind.DRILL)))
@@ -86,6 +89,7 @@ class XenCopy:
         self._name = spec.info.name.removesuffix(INCOMING) + SUFFIX
         self._directory = host.directory / self.uuid
         self._domain = host.new_domain(spec.info, self._directory)
+        self._record_builder = partial(IncomingFiles(self._directory).write, self.uuid)
         self._interrupted = threading.Event()
         self._mappings = ExitStack()
         self._isolation = ExitStack()  # the network and the watchdog; closed only when the domain is gone
@@ -98,10 +102,13 @@ class XenCopy:
         self._network = self._isolation.enter_context(IsolatedNetwork())
         self._isolation.enter_context(closing(removal.Watchdog(self._directory, self._network.fd)))
         make_private_directory(self._directory)
-        config = copy_config(
-            with_memory_for(info.restore_config, info.ram_pages), self._name, self.uuid, _unused_port()
-        )
-        self._domain.create(config, self._spec.static_records, partial(IncomingFiles(self._directory).write, self.uuid))
+        config = info.restore_config if self._spec.boots else with_memory_for(info.restore_config, info.ram_pages)
+        self._config = copy_config(config, self._name, self.uuid, _unused_port())
+        if self._spec.boots:
+            return
+        self._domain.create(self._config, self._spec.static_records, self._record_builder)
+        assert self._domain.domid is not None, "it was created"
+        self._domid = self._domain.domid
         self._memory = self._mappings.enter_context(closing(MappedMemory(host.domains, info.nr_pfns)))
         self._memory.attach(self._domid, self._domain.rings)
         log.info("%s: Created domain %d (%s) for the drill.", info.uuid, self._domid, self._name)
@@ -123,6 +130,18 @@ class XenCopy:
         self._domain.finish(state.context, state.devices)
         failpoints.point("xl.drill-finished")
         domains.set_memory(domid, state.populated.count())
+        self._run()
+
+    def boot(self) -> None:
+        assert self._spec.overlay is not None, "a mirrored guest has disks"
+        OverlayDevices(self.uuid).attach_all(self._spec.overlay, self._spec.info.disks)
+        config = with_overlay_paths(self._config, self.uuid)
+        self._domid = run_libxl(config, self._record_builder, self._interrupted, "--paused")
+        self._run()
+
+    def _run(self) -> None:
+        """Isolate the interfaces of the complete, paused domain, and unpause it."""
+        domains, domid = self._host.domains, self._domid
         self._state = self._host.state_of(domid)
         self._network.take(self._state.interfaces())
         self._state.complete_hotplug()
@@ -131,16 +150,17 @@ class XenCopy:
         domains.unpause(domid)
 
     def verify(self, timeout: float) -> str:
-        evidence, deadline = Evidence(), time.monotonic() + timeout
+        boots, overlay = self._spec.boots, self._spec.overlay
+        evidence, deadline, verb = Evidence(boots=boots), time.monotonic() + timeout, "booted" if boots else "resumed"
         hint = f"See `xl dmesg`, and the logs of {self._name} in /var/log/xen."
         while (reason := self.ended()) is None:
             late = time.monotonic() >= deadline  # before the sample, so that a stalled thread takes one more
-            if evidence.add(self._state.sample()):
+            if evidence.add(self._state.sample(), has_written=bool(overlay and overlay.fill)):
                 return evidence.summary
             if late:
-                raise HypervisorError(f"The copy has not resumed within {timeout:g} s: {evidence.summary}. {hint}")
+                raise HypervisorError(f"The copy has not {verb} within {timeout:g} s: {evidence.summary}. {hint}")
             self._check_interrupt(SAMPLE_INTERVAL)
-        raise HypervisorError(f"The copy has not resumed: {reason}. {hint}")
+        raise HypervisorError(f"The copy has not {verb}: {reason}. {hint}")
 
     def probe_access(self, address: str) -> ProbeAccess:
         self._network.add_client(address)
@@ -163,11 +183,6 @@ class XenCopy:
         failpoints.point("xl.drill-destroyed")
         removal.remove(self._host.domains, self._directory)
         self._isolation.close()
-
-    @property
-    def _domid(self) -> int:
-        assert self._domain.domid is not None, "create() was called"
-        return self._domain.domid
 
     def _check_interrupt(self, wait: float = 0.0) -> None:
         if self._interrupted.wait(wait):

@@ -1,8 +1,11 @@
-"""Decides from samples of a copy's state whether the guest has resumed in it (pure).
+"""Decides from samples of a copy's state whether the guest has resumed or booted in it (pure).
 
 CPU time alone is no evidence, because a kernel that has panicked spins. But such a kernel neither runs processes nor
 wakes up and becomes idle again, so the samples must show one of these. Network frames are no evidence either, because
-QEMU announces an emulated NIC by itself.
+QEMU announces an emulated NIC by itself, and firmware may try to boot from the network.
+
+A boot also needs a write to a disk, as by the mount of a file system: firmware that finds nothing to boot is idle too,
+and so is an initramfs that waits for its root.
 """
 
 from __future__ import annotations
@@ -33,23 +36,30 @@ class Sample:
 class Evidence:
     """Collects samples of a drill's copy, until they show that its kernel runs and its PV devices have reconnected."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, boots: bool = False) -> None:
+        self._boots = boots
         self.summary = "it has not been sampled"  # a clause: the evidence, or what is missing
         self._progress: set[int] = set()  # the CPU times of the samples that count
 
-    def add(self, sample: Sample) -> bool:
-        """Add a sample, update `summary`, and return whether the samples so far show that the guest has resumed."""
-        devices = sample.connected if sample.has_drivers else {}
+    def add(self, sample: Sample, *, has_written: bool = False) -> bool:
+        """Add a sample, update `summary`, and return whether the samples so far show that the guest has resumed or
+        booted. `has_written`: the copy has written to a disk.
+        """
+        devices, verb = sample.connected if sample.has_drivers else {}, "connected" if self._boots else "reconnected"
+        if self._boots and not has_written:
+            self.summary = "it has not written to a disk"
+            return False
         if missing := [name for name, connected in devices.items() if not connected]:
             self._progress.clear()
-            self.summary = f"it has not reconnected {', '.join(missing)}"
+            self.summary = f"it has not {verb} {', '.join(missing)}"
             return False
         if sample.outside_kernel:
             self._progress.add(sample.cpu_time)
         if len(self._progress) < SAMPLES:
             self.summary = "its kernel hangs, or runs no process" if sample.cpu_time else "no vCPU has run"
             return False
-        self.summary = "its kernel runs" + (f", and has reconnected {', '.join(devices)}" if devices else "")
+        self.summary = "it has booted and written to a disk, and " * self._boots + "its kernel runs"
+        self.summary += f", and has {verb} {', '.join(devices)}" if devices else ""
         return True
 
 

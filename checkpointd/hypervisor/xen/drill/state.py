@@ -23,7 +23,7 @@ _ENDS: Final = {
 
 
 class CopyState:
-    """Queries the restored domain of a drill's copy. The constructor and the methods raise HypervisorError."""
+    """Queries the domain of a drill's copy. The constructor and the methods raise HypervisorError."""
 
     def __init__(self, libs: Any, domid: int) -> None:
         """List the domain's disks and vifs. It must not have run yet, because a guest can change its xenstore nodes."""
@@ -64,7 +64,9 @@ class CopyState:
         pauses it briefly to read its registers.
         """
         libs, domid, info = self._libs, self._domid, self._query()
-        outside_kernel = bool(info.flags & lib.XEN_STATE_BLOCKED) or is_in_user_mode(hvm_context(libs, domid))
+        outside_kernel = bool(info.flags & lib.XEN_STATE_BLOCKED)
+        if not outside_kernel and info.flags & lib.XEN_STATE_HVM:  # a PV guest has no such context
+            outside_kernel = is_in_user_mode(hvm_context(libs, domid))
         # No checkpoint has the event channel callback. PV drivers register it again before they enable interrupts.
         has_drivers = not lib.xen_has_emulator(info) or bool(
             check(lib.xen_can_self_suspend(libs, domid), f"Cannot query domain {domid}")

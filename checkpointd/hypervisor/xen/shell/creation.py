@@ -31,7 +31,10 @@ def create_shell(libs: Any, config: str, started: Callable[[HostIdentity], None]
     `started` is called with libxl's process before it can create a domain. Setting `interrupt` ends the wait. Raises
     HypervisorError and OSError; the caller must then destroy what exists of the domain.
     """
-    domid = _run_libxl(config, started, interrupt)
+    with memory_file("stub-kernel") as kernel:
+        kernel.write(stub_kernel())
+        kernel.flush()
+        domid = run_libxl(config, started, interrupt, "--shell", f"/proc/{os.getpid()}/fd/{kernel.fileno()}")
     ContextLoader(libs, domid).reset_vcpus()
     build = json.loads(config)["b_info"]
     with contextlib.closing(Xenstore(libs)) as store:  # libxl has written the size of the stub
@@ -40,14 +43,10 @@ def create_shell(libs: Any, config: str, started: Callable[[HostIdentity], None]
     return domid
 
 
-def _run_libxl(config: str, started: Callable[[HostIdentity], None], interrupt: threading.Event) -> int:
-    with (
-        memory_file("stub-kernel") as kernel,
-        memory_file("output") as output,  # not a pipe, which a process of a hotplug script could keep open
-    ):
-        kernel.write(stub_kernel())
-        kernel.flush()
-        command = module_command(_RECREATE, "--shell", f"/proc/{os.getpid()}/fd/{kernel.fileno()}")
+def run_libxl(config: str, started: Callable[[HostIdentity], None], interrupt: threading.Event, *options: str) -> int:
+    """Create a domain with these `options` of toolstack/recreate.py, and return its domid. See create_shell()."""
+    with memory_file("output") as output:  # not a pipe, which a process of a hotplug script could keep open
+        command = module_command(_RECREATE, *options)
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=output, stderr=output, cwd="/", start_new_session=True
         ) as process:

@@ -20,6 +20,7 @@ _SCRIPTS: Final = r"/scripts$"
 _QEMU: Final = r"/[^/]*qemu-(system-[^/]*|kvm)$"
 _SEABIOS: Final = r"(?i)seabios|/bios[^/]*\.bin$"
 _OVMF: Final = r"(?i)ovmf"
+_PROGRAMS: Final = r"/xen[^/]*/bin$"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,7 @@ class XenPaths:
         "usr/local/lib*/xen*/boot/seabios*",
     )
     ovmf: tuple[str, ...] = ("usr/share/ovmf/OVMF.fd", "usr/lib*/xen*/boot/ovmf*", "usr/local/lib*/xen*/boot/ovmf*")
+    programs: tuple[str, ...] = ("usr/lib*/xen*/bin", "usr/local/lib*/xen*/bin")  # the directory of pygrub
 
     def firmware(self, bios: str) -> tuple[str, ...]:
         """Return the glob patterns of the firmware file for `bios`, a value of that setting in xl.cfg(5)."""
@@ -60,6 +62,7 @@ def paths_in(library: bytes) -> XenPaths:
         patterns(_QEMU) or default.qemu,
         patterns(_SEABIOS) or default.seabios,
         patterns(_OVMF) or default.ovmf,
+        patterns(_PROGRAMS) or default.programs,
     )
 
 

@@ -1,11 +1,11 @@
 """Creates and starts a domain from libxl's JSON, which `xl create` cannot read.
 
-    python -m checkpointd.hypervisor.xen.toolstack.recreate [--replace DOMID | --shell KERNEL] < CONFIG
+    python -m checkpointd.hypervisor.xen.toolstack.recreate [--replace DOMID | --shell KERNEL | --paused] < CONFIG
 
 CONFIG is the "config" object of `xl list -l`. The new domid is printed to stdout, and libxl's errors to stderr. Exit
 code 1: the domain could not be created. `--replace` first destroys the guest's previous domain. `--shell` creates the
 guest's paused shell (toolstack/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even
-then, so that the guest boots its own kernel after a promotion.
+then, so that the guest boots its own kernel after a promotion. `--paused` does not start the domain.
 
 This is a separate process because libxl forks and takes over SIGCHLD. With `--replace`, it both destroys and creates,
 so that the guest is not lost if the calling process dies between them. libxl is called through ctypes: the functions
@@ -121,6 +121,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m checkpointd.hypervisor.xen.toolstack.recreate")
     parser.add_argument("--replace", type=int, metavar="DOMID")
     parser.add_argument("--shell", metavar="KERNEL")
+    parser.add_argument("--paused", action="store_true")
     args = parser.parse_args()
     try:
         config = sys.stdin.read()
@@ -131,7 +132,7 @@ def main() -> int:
         domid = libxl.create(initial)
         if args.shell:
             libxl.store_config(domid, config)
-        else:
+        elif not args.paused:
             libxl.unpause(domid)
     except (HypervisorError, ValueError, KeyError, TypeError, AttributeError) as error:
         sys.stderr.write(f"{error}\n")

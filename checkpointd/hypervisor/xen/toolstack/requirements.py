@@ -14,6 +14,7 @@ is reported as unknown. So is every device type and every hotplug script that th
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import pwd
@@ -151,14 +152,16 @@ def first(root: Path, patterns: Iterable[str]) -> Path | None:
 
 
 def _boot(fields: Fields) -> Iterator[Requirement]:
-    """Yield the guest's kernel, ramdisk and firmware files as requirements. QEMU opens an HVM guest's kernel at every
-    start. The other files are needed when the guest reboots.
+    """Yield the guest's kernel, ramdisk, boot loader and firmware as requirements. QEMU opens an HVM guest's kernel
+    at every start. The other files are needed when the guest boots, as in the failover of a mirrored guest.
     """
     build, hvm = fields.get("b_info", {}), _hvm(fields)
     # A boot loader finds the kernel in the guest's own disk.
     paths = [] if build.get("bootloader") else [build.get("kernel"), build.get("ramdisk")]
     paths += [hvm.get(name) for name in ("system_firmware", "acpi_firmware", "smbios_firmware")]
     yield from (_file(str(path)) for path in paths if path)
+    if (loader := str(build.get("bootloader") or "")) and not _is_hvm(fields):
+        yield Requirement(f"the boot loader {loader}", partial(_has_boot_loader, loader))
     if _is_hvm(fields) and not hvm.get("system_firmware"):
         bios = str(hvm.get("bios", "seabios"))
         yield Requirement(f"the firmware {bios}", lambda root: first(root, installed(root).firmware(bios)))
@@ -394,6 +397,13 @@ def _number(path: Path) -> int:
 
 def _which(name: str) -> str | None:
     return shutil.which(name, path=f"{os.environ.get('PATH', '')}:{_SCRIPT_PATH}")
+
+
+def _has_boot_loader(name: str, root: Path) -> bool:
+    """Return whether libxl would find this program: a name in its own directory, or else in the PATH."""
+    if name.startswith("/"):
+        return _is_executable(_below(root, name))
+    return bool(first(root, (f"{each}/{glob.escape(name)}" for each in installed(root).programs)) or _which(name))
 
 
 def _is_executable(path: Path) -> bool:

@@ -89,21 +89,24 @@ def test_pair_guest_serves_when_its_secondary_returns_with_an_older_cpu(xen_pair
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", [("virtio", NEWER, NEWER)], indirect=True)
-@pytest.mark.parametrize(
-    ("program", "output", "cause"),
-    [
-        ("usr/libexec/xen-qemu-system-i386", "QEMU emulator version 7.1.0", r"is\s+older"),
-        ("etc/xen/scripts/qemu-checkpointd", "Supported machines are:", r"machine\s+type"),
-    ],
-    ids=["older", "without the machine"],
-)
-def test_pair_guest_is_unprotected_with_an_unsuitable_qemu(
-    xen_pair: Hosts, program: str, output: str, cause: str
-) -> None:
+def test_pair_guest_is_only_mirrored_with_an_older_qemu(xen_pair: Hosts) -> None:
     a, b = xen_pair
-    script(b.directory / program, f"echo '{output}'")
+    script(b.directory / "usr/libexec/xen-qemu-system-i386", "echo 'QEMU emulator version 7.1.0'")
+    primary = a.start("primary", "primary", "web", "--no-metrics")
+    await_cause(a, r"is\s+older")
+    primary.state("mirrored")
+    a.write()
+    until(lambda: b.status("secondary")["domains"][0]["copy_to_promote"] == "disks", "a disk epoch")
+    until(lambda: not b.status("secondary")["domains"][0]["not_ready"], "a standby that could boot the guest")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [("virtio", NEWER, NEWER)], indirect=True)
+def test_pair_guest_is_unprotected_with_a_qemu_without_its_machine(xen_pair: Hosts) -> None:
+    a, b = xen_pair
+    script(b.directory / "etc/xen/scripts/qemu-checkpointd", "echo 'Supported machines are:'")
     a.start("primary", "primary", "web", "--no-metrics").state("protected")
-    await_cause(b, cause)
+    await_cause(b, r"machine\s+type")
     assert a.call("status").returncode != 0
     a.write()
 

@@ -20,6 +20,7 @@ from tests.support.fakes.xen_host import cpus
 from tests.support.fakes.xen_host.cpus import NEWER, OLDER
 from tests.support.harness.files import find_files
 from tests.support.harness.processes import until
+from tests.support.rigs.cluster_clocks import time_out_owner
 from tests.support.rigs.xen_hosts import VOLUME, XenHost
 
 # ruff: noqa: F811 (the imported fixtures)
@@ -130,6 +131,21 @@ def test_check_lists_all_changes_and_one_restart_makes_them(cluster: Hosts) -> N
     for words in commands:
         a.run(*words)
     assert (a.domid, domain_type(a), a.config.read_text()) == (3, "pv", PV)
+
+
+@guest(PV, OLDER)
+def test_mode_disks_changes_only_the_disk_and_the_pv_guest_boots_on_its_standby(cluster: Hosts) -> None:
+    a, b = cluster
+    assert "Add --restart" in call(b, "protect web --mode disks")[1]
+    b.run("protect", "web", "--restart", "--mode", "disks")
+    edited = set(a.config.read_text().splitlines()) - set(PV.splitlines())
+    assert sorted(line.split("=")[0].strip() for line in edited) == ['"format', "uuid"]
+    assert (a.domid, domain_type(a), b.toolstack.domains()) == (2, "pv", {})
+    value = a.write()
+    a.power_off()
+    time_out_owner(b)
+    until(lambda: "web" in b.toolstack.domains() and b.xen.host_runs(b.domid) == 1, "the boot")
+    assert (domain_type(b), b.on_disk) == ("pv", value)
 
 
 @guest(PV)

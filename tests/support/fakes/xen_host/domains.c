@@ -48,6 +48,10 @@ static void unlock(int *file) { flock(*file, LOCK_UN); close(*file); }
     while (flock(file, LOCK_EX) && errno == EINTR) {}
 /* The same, and declares `d` for `domid`. */
 #define FIND LOCK; struct domain *d = &domains[domid % DOMAINS]; if (!d->exists) return fail(ESRCH)
+/* The same, for a call that Xen refuses for a PV guest. */
+#define HVM FIND; if (is_pv(d)) return fail(EINVAL)
+
+static bool is_pv(const struct domain *d) { return !(d->info.flags & XEN_STATE_HVM); }
 
 /* ------------------------------------------------------------ xenstore */
 
@@ -235,8 +239,8 @@ int xc_domain_getinfolist(struct xen_ctrl *c, uint32_t first, unsigned max, stru
 
 int xc_domain_pause(struct xen_ctrl *c, uint32_t domid) { FIND; d->pauses++; return 0; }
 int xc_domain_soft_reset(struct xen_ctrl *c, uint32_t domid) { FIND; d->info.flags = XEN_STATE_HVM; return 0; }
-int xc_hvm_param_get(struct xen_ctrl *c, uint32_t domid, uint32_t i, uint64_t *v) { FIND; *v = d->params[i]; return 0; }
-int xc_hvm_param_set(struct xen_ctrl *c, uint32_t domid, uint32_t i, uint64_t v) { FIND; d->params[i] = v; return 0; }
+int xc_hvm_param_get(struct xen_ctrl *c, uint32_t domid, uint32_t i, uint64_t *v) { HVM; *v = d->params[i]; return 0; }
+int xc_hvm_param_set(struct xen_ctrl *c, uint32_t domid, uint32_t i, uint64_t v) { HVM; d->params[i] = v; return 0; }
 
 int xc_domain_unpause(struct xen_ctrl *c, uint32_t domid)
 {
@@ -274,6 +278,7 @@ int xc_domain_hvm_getcontext(struct xen_ctrl *c, uint32_t domid, uint8_t *buffer
 {
     const uint32_t context[10] = { 1, 24, 0x54381286, 1 }; /* HEADER and END, public/arch-x86/hvm/save.h */
 
+    HVM;
     if (buffer)
         memcpy(buffer, context, sizeof context);
     return sizeof context;
@@ -333,11 +338,14 @@ int xc_set_domain_cpu_policy(struct xen_ctrl *c, uint32_t domid, uint32_t nr_lea
 
 static void mark(struct domain *d, uint64_t pfn) { d->log[pfn / 8] |= d->present[pfn] << pfn % 8; }
 
-int xc_domain_nr_gpfns(struct xen_ctrl *c, uint32_t domid, unsigned long *count) { FIND; *count = PFNS; return 0; }
+/* A PV guest's kernel states its size, and has not done so early in its boot. */
+int xc_domain_nr_gpfns(struct xen_ctrl *c, uint32_t domid, unsigned long *n) { FIND; *n = is_pv(d) ? 1 : PFNS; return 0; }
 
 int xc_shadow_control(struct xen_ctrl *c, uint32_t domid, unsigned op, unsigned *mb, unsigned mode)
 {
     FIND;
+    if (is_pv(d)) /* without shadow paging */
+        return fail(op == XEN_LOG_ENABLE ? EOPNOTSUPP : EINVAL);
     if (op == XEN_LOG_ENABLE && d->logs)
         return fail(EINVAL);
     d->logs = op == XEN_LOG_ENABLE;
@@ -421,16 +429,22 @@ void host_open(const char *directory)
 
 void host_close(void) { munmap(domains, DOMAINS * sizeof *domains); }
 
+enum kind { PVH, WITH_EMULATOR, PV };
+
 /* Create a paused domain with the first unused domid from `domid` on, and return that. Without `pages` it is empty. */
-int host_create(unsigned domid, const uint8_t *uuid, int is_hvm, unsigned vcpus, unsigned pages)
+int host_create(unsigned domid, const uint8_t *uuid, enum kind kind, unsigned vcpus, unsigned pages)
 {
     LOCK;
-    while (domains[domid].info.flags)
+    while (domains[domid].info.max_pages)
         if (++domid == DOMAINS)
             abort();
     struct domain *d = &domains[domid];
     d->info = (struct xen_dominfo){ .domain = domid, .flags = XEN_STATE_HVM, .max_pages = PFNS, .gpaddr_bits = 46,
-                                    .nr_online_vcpus = vcpus, .max_vcpu_id = vcpus - 1, .emulated = is_hvm ? 0x3ff : 1 };
+                                    .nr_online_vcpus = vcpus, .max_vcpu_id = vcpus - 1, .emulated = kind == PVH };
+    if (kind == WITH_EMULATOR)
+        d->info.emulated = 0x3ff;
+    if (kind == PV)
+        d->info.flags = 0;
     memcpy(d->info.handle, uuid, sizeof d->info.handle);
     memset(d->present, true, pages < STORE_PFN ? pages : STORE_PFN);
     d->present[d->params[1] = STORE_PFN] = d->present[d->params[17] = CONSOLE_PFN] = pages;

@@ -133,10 +133,11 @@ class Toolstack:
     def _build(self, config: dict[str, Any], name: str, pages: int) -> int:
         if name in self.domains():
             sys.exit(f'Domain with name "{name}" already exists.')
-        uuid, is_hvm, build = config["c_info"]["uuid"], config["c_info"]["type"] == "hvm", config["b_info"]
+        uuid, build = config["c_info"]["uuid"], config["b_info"]
+        kind = ("pvh", "hvm", "pv").index(config["c_info"]["type"])  # enum kind in domains.c
         first = int((self.root / "first-domid").read_text())
         cpu = cpus.masked(cpus.unpack((self.root / "cpu").read_bytes()), build.get("cpuid", {}).get("cpuid", ()))
-        domid: int = self.xen.host_create(first, UUID(uuid).bytes, is_hvm, build["max_vcpus"], pages)
+        domid: int = self.xen.host_create(first, UUID(uuid).bytes, kind, build["max_vcpus"], pages)
         self.file(domid, "cpu").write_bytes(cpus.pack(cpu))
         memory = {"memory/target": build["target_memkb"], "memory/static-max": build["max_memkb"]}
         self.write(f"/local/domain/{domid}", {"name": name, "vm": f"/vm/{uuid}", "control/shutdown": "", **memory})

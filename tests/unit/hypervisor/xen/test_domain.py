@@ -400,6 +400,44 @@ def test_close_undoes_all_changes(dom0: Dom0, attached: Attached) -> None:
     assert not dom0.guest.server
 
 
+def test_engine_without_memory_tracks_it_only_while_the_log_is_enabled(
+    dom0: Dom0, attach: Callable[..., Attached]
+) -> None:
+    attached = attach(memory=False)
+    with closing(Mappings(attached.domain.table, NR_PFNS, EXTENT_PAGES * PAGE_SIZE)) as mappings:
+        for _ in range(2):
+            assert (dom0.guest.log_on, dom0.guest.server, mappings.refresh()) == (False, 0, 0)
+            attached.domain.enable_dirty_log()
+            assert dom0.guest.log_on
+            assert dom0.guest.server
+            assert mappings.refresh() == NR_PFNS, "the memory map may have changed meanwhile"
+            attached.domain.disable_dirty_log()
+    assert attached.domain.ended() is None
+    assert detached_cleanly(attached)
+
+
+def test_disabling_keeps_dirty_log_of_another_process(dom0: Dom0, attached: Attached) -> None:
+    attached.domain.enable_dirty_log()
+    xen.lib.xen_log_off(dom0.libs, DOMID)
+    xen.lib.xen_log_enable(dom0.libs, DOMID)
+    with pytest.raises(HypervisorError, match="Cannot disable the dirty log"):
+        attached.domain.disable_dirty_log()
+    assert (attached.domain.ended(), dom0.guest.log_on) == (EndReason.MOVED, True)
+
+
+def test_guest_with_a_memory_problem_needs_a_replicated_disk(attach: Callable[..., Attached]) -> None:
+    with pytest.raises(UnsupportedGuestError, match="needs a replicated disk"):
+        attach(memory=False, memory_problem=Problem("pv-guest", "It is a PV guest."))
+
+
+def test_persistent_grants_only_exclude_the_memory(dom0: Dom0, attach: Callable[..., Attached]) -> None:
+    plug(dom0)
+    for end in (FRONTEND, BACKEND):
+        dom0.put(f"{end}/feature-persistent", "1")
+    domain = attach(info=replace(info_of(), disks={"xvdb": 1 << 20}), memory=False).domain
+    assert (getattr(domain.memory_problem, "code", None), domain.unsafe) == ("persistent-grants", [])
+
+
 def test_isolated_guest_stays_paused_after_close(dom0: Dom0, attached: Attached) -> None:
     assert attached.suspend() == 0
     attached.domain.isolate()

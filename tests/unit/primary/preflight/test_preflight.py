@@ -111,6 +111,24 @@ def is_refused(facts: Facts, name: str, error: type[CheckpointdError] = Hypervis
     return result
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"build": BuildInfo("pv"), "dirty_log_problem": Problem("dirty-log-unsupported", "There is none.", "Use PVH.")},
+        {"build": BuildInfo("pvh", nested=True)},
+        {"pod_pages": 1},
+    ],
+)
+def test_mode_disks_only_warns_of_what_excludes_the_memory(changes: dict[str, Any]) -> None:
+    guest = replace(GUEST, devices=(Device("vbd", "51712", "xvda", writable=True, ours=True),), **changes)
+    strict, relaxed = (evaluate(guest, NOTHING, 0, memory=memory) for memory in (True, False))
+    refusals = [each for each in run_checks(replace(GOOD, domain=strict)) if each.verdict is Verdict.REFUSED]
+    assert {"--mode disks" in each.hint for each in refusals} == {True}
+    assert exit_code(run_checks(replace(GOOD, domain=relaxed))) == 0
+    assert strict.memory_problem == relaxed.memory_problem is not None
+    assert exit_code(run_checks(replace(GOOD, domain=evaluate(replace(guest, devices=()), NOTHING, 0, memory=False))))
+
+
 def test_good_guest_and_hosts_pass_every_check() -> None:
     results = run_checks(GOOD)
     assert {result.verdict for result in results} == {Verdict.OK}, [i for i in results if i.verdict != "ok"]

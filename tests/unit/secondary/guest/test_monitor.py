@@ -23,12 +23,13 @@ class Host:
         self.responsive = threading.Event()
         self.responsive.set()
         self.result: Problem | None = None
+        self.boot_result: Problem | None = None
         self.checks = 0
         self.now_ns = 0
         self.events: list[HostChecked] = []
         host, fencer = Mock(clock=lambda: self.now_ns), Mock(test_fence=lambda: None)
-        host.readiness.problem = lambda info, **_: self.check()
-        worker = Mock(problem=lambda: None)
+        host.readiness.problem = lambda info, memory=True, **_: self.check() if memory else self.boot_result
+        self.worker = worker = Mock(problem=lambda: None, would_boot=False)
         self.monitor = FailoverMonitor("uuid", host, fencer, worker, Mock(events=Mock(put=self.events.append)))
 
     def check(self) -> Problem | None:
@@ -57,6 +58,17 @@ def host() -> Iterator[Host]:
 def test_check_same_result_is_reported_once(host: Host) -> None:
     for host.result, reported in ((None, True), (MISSING, True), (MISSING, False), (None, True)):
         assert host.monitor.on_host_checked(host.run_check()) == reported
+
+
+def test_result_follows_the_level_without_another_check(host: Host) -> None:
+    host.result = older = Problem("peer-version-older", "QEMU is older.")
+    host.monitor.on_host_checked(host.run_check())
+    assert host.monitor.problem() == host.monitor.incompatibility == older
+    host.worker.would_boot = True
+    assert (host.monitor.problem(), host.monitor.incompatibility) == (None, older)
+    host.result = host.boot_result = MISSING
+    assert host.monitor.on_host_checked(host.run_check())
+    assert (host.monitor.problem(), host.monitor.incompatibility) == (MISSING, None)
 
 
 def test_check_hung_is_reported_and_not_started_again(host: Host) -> None:

@@ -63,6 +63,39 @@ def test_replica_needs_what_is_yet_to_be_allocated(host: HostFacts, needed: int)
     assert codes(host=host, xen="", memory_free=needed - 1) == ["insufficient-memory"]
 
 
+def boot_refusal(host: HostFacts = HOST, **capacity: Any) -> str | None:
+    problem = first_refusal(assess(GUEST, replace(host, capacity=replace(CAPACITY, **capacity)), memory=False))
+    return problem and problem.code
+
+
+@pytest.mark.parametrize("capacity", [{"xen": "4.16"}, {"cpu": replace(CPU, vendor=1)}, {"memory_free": 0}])
+def test_boot_needs_no_equal_xen_or_cpu_and_no_mappings(capacity: dict[str, Any]) -> None:
+    assert first_refusal(assess(GUEST, replace(HOST, capacity=replace(CAPACITY, **capacity))))
+    assert boot_refusal(**capacity) is None
+
+
+@pytest.mark.parametrize(
+    ("host", "capacity", "needed"),
+    [
+        (with_replica(UUID, 0, epoch=7), {}, DOMAIN),
+        (with_replica(UUID, 60 * MIB, epoch=7), {"domains": {UUID: 60 * MIB}}, 100 * MIB),
+        (with_replica("other", 0, epoch=7), {}, 2 * DOMAIN),
+        (with_replica(UUID, 60 * MIB, epoch=7), {"xen": ""}, 100 * MIB),
+    ],
+)
+def test_boot_needs_room_for_the_guest(host: HostFacts, capacity: dict[str, Any], needed: int) -> None:
+    results = [
+        boot_refusal(host, **capacity, memory_free=free, guest_memory_free=free) for free in (needed, needed - 1)
+    ]
+    assert results == [None, "insufficient-memory"]
+
+
+def test_disk_epoch_does_not_count_as_a_complete_replica() -> None:
+    host = with_replica(UUID, 0, epoch=7)
+    host.replicas[UUID].copy_to_promote = "disks"
+    assert codes(host=host, memory_free=0) == ["insufficient-memory"]
+
+
 @pytest.mark.parametrize(
     ("vcpus", "host", "domains", "needed"),
     [
@@ -232,7 +265,7 @@ def test_unknown_cpu_or_qemu_is_not_ready_but_refuses_no_session_or_boot(
     guest, check = GUEST.requiring(guest_cpu, guest_qemu), ReadinessCheck(HOST.options, xen, list)
     fencer, worker = Mock(test_fence=lambda: None), Mock(problem=lambda: None, disks=Mock(stall=""))
     monitor = FailoverMonitor(UUID, Mock(readiness=check), fencer, worker, Mock())
-    for checked in (monitor._check_host(guest), monitor._check_switchover(guest)):
+    for checked in (monitor._check_host(guest), monitor._check_switchover(guest, memory=True)):
         assert "does not report" in str(checked.problem)
     assert (check.problem_without_blocking(guest), check.problem(guest.for_boot())) == (None, None)
 

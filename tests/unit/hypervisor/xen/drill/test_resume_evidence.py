@@ -31,6 +31,15 @@ def test_samples_decide(changes: dict[str, Any], summary: str, *, resumed: bool)
     assert (results, evidence.summary) == ([False] * (SAMPLES - 1) + [resumed], summary)
 
 
+def test_boot_counts_only_the_progress_after_a_disk_write() -> None:
+    evidence, samples = Evidence(boots=True), [replace(HEALTHY, cpu_time=time + 1) for time in range(2 * SAMPLES)]
+    assert not any(map(evidence.add, samples[:SAMPLES]))
+    assert evidence.summary == "it has not written to a disk"
+    results = [evidence.add(sample, has_written=True) for sample in samples[SAMPLES:]]
+    assert results == [False] * (SAMPLES - 1) + [True]
+    assert evidence.summary.endswith("written to a disk, and its kernel runs, and has connected xvda, vif0")
+
+
 def test_progress_before_the_devices_are_connected_does_not_count() -> None:
     evidence = Evidence()
     for time in range(SAMPLES - 1):

@@ -16,6 +16,7 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import PAGE_SIZE, AllowLists, EndReason, NoCompleteCheckpointError
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
+from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor
@@ -159,6 +160,8 @@ def test_boot_requires_allowed_settings_and_no_other_domain(restorer: XenRestore
         with pytest.raises(HypervisorError, match="allow-guest-settings"):
             restorer.boot(guest(bootloader="/bin/sh"))
         assert not run.called
-        assert restorer.boot(guest()) == 78
+        with mock.patch.object(garp, "announce") as announce:
+            assert restorer.boot(guest()) == 78
+    assert announce.call_args.args[1] == 78
     assert json.loads(run.call_args.args[1])["c_info"]["name"] == "guest"
     assert start.call_args.args[1:] == (78, UUID)

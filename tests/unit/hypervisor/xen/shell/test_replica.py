@@ -54,7 +54,7 @@ class Standby:
             has_name=lambda _: False, all_of=lambda _: [DomainEntry(DOMID, self.name, paused=True)]
         )
         monkeypatch.setattr(ShellHost, "libs", dom0.libs)
-        monkeypatch.setattr(creation, "_run_libxl", lambda *_: DOMID)
+        monkeypatch.setattr(creation, "run_libxl", lambda *_: DOMID)
         monkeypatch.setattr(replica, "_bridge_of", lambda _: self.bridge)
         monkeypatch.setattr(hotplug, "attach", self.attach)
         monkeypatch.setattr(monitor, "start", self.monitor)
@@ -136,7 +136,7 @@ def test_next_process_destroys_a_sealed_shell_without_registers(standby: Standby
 def test_abort_after_a_failed_creation_destroys_only_a_shell(standby: Standby, name: str, destroyed: int) -> None:
     shell = ReplicaShell(standby.host, UUID)
     standby.store.write(f"{HOME}/name", name)
-    with mock.patch.object(creation, "_run_libxl", side_effect=HypervisorError("")), pytest.raises(HypervisorError):
+    with mock.patch.object(creation, "run_libxl", side_effect=HypervisorError("")), pytest.raises(HypervisorError):
         shell.create(xl_config("pvh"), STATIC, lambda _: None)
     for _ in range(2):
         shell.abort()

@@ -63,6 +63,12 @@ def test_file_of_xen_tools_keeps_its_comments_and_other_settings() -> None:
     ]
 
 
+def test_mirrored_pv_guest_needs_only_the_hotplug_script_and_a_fixed_mac_address() -> None:
+    parsed = config("pv", disk("xvda2"), disk("xvda1"), disk("xvdc", readwrite=0), target_memkb=1 << 17)
+    parsed["b_info"]["kernel"] = "/usr/lib/grub-xen/grub-x86_64-xen.bin"
+    assert conversion.needed(XEN_TOOLS, parsed, virtio=False, memory=False).keys() == {"disk", "vif"}
+
+
 def test_edit_replaces_every_assignment_of_a_setting() -> None:
     text = "extra = 'a'\nextra += ' b'\ntype='pv'\ntype='pv'"
     assert conversion.values_in(conversion.edit(text, {"extra": None, "type": '"hvm"'})) == {"type": '"hvm"'}

@@ -12,11 +12,47 @@ from typing import Any
 import pytest
 
 from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
-from checkpointd.hypervisor.xen.toolstack.eligibility import outdated_driver, problems, unsupported
+from checkpointd.hypervisor.xen.toolstack.eligibility import memory_problems, outdated_driver, problems, unsupported
 from checkpointd.hypervisor.xen.toolstack.xl import XlConfig
 from tests.support import DATA
+from tests.support.fakes.xl_configs import xl_config
 
 SAMPLES = [json.loads(line) for line in (DATA / "xl_configurations.jsonl").read_bytes().splitlines()]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"c_info/type": "pv", "b_info/kernel": "/usr/lib/grub-xen/grub-x86_64-xen.bin"},
+        {"b_info/nested_hvm": "True"},
+        {"b_info/altp2m": "mixed"},
+        {"b_info/vnuma_nodes": [{}]},
+        {"b_info/vpmu": "True"},
+        {"c_info/type": "hvm", "b_info/dm_restrict": "True"},
+        {"c_info/type": "hvm", "b_info/max_vcpus": 2, "b_info/avail_vcpus": [0]},
+        {"c_info/type": "hvm", "b_info/extra": ["-device", "i6300esb"]},
+    ],
+)
+def test_guest_can_be_mirrored_if_only_its_memory_is_the_obstacle(changes: dict[str, Any]) -> None:
+    build = XlConfig.of(xl_config("pvh", changes))
+    assert problems(build, memory=False) == []
+    assert memory_problems(build) == problems(build) != []
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        *({kind: [{"devid": 1}]} for kind in ("pcidevs", "p9s", "vtpms", "channels", "usbdevs", "pvcallsifs")),
+        {"b_info/device_model_stubdomain": "True"},
+        {"b_info/device_model_version": "qemu_xen_traditional"},
+        {"b_info/extra": ["-drive", "if=pflash,format=raw,file=/srv/xen/VARS.fd"]},
+        {"b_info/extra": ["-device", "i6300esb", "-netdev", "user,id=0"]},
+        {"b_info/extra": ["-device", "vfio-pci,host=01:00.0"]},
+        {"b_info/kernel": "/usr/lib/grub-xen/grub-x86_64-xen.bin"},
+    ],
+)
+def test_guest_whose_writes_or_output_could_bypass_replication_cannot_be_mirrored(changes: dict[str, Any]) -> None:
+    assert problems(XlConfig.of(xl_config("pvh", changes)), memory=False)
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample["refused"] or "accepted")

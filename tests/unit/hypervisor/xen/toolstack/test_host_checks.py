@@ -35,7 +35,8 @@ def test_emulator_installed_returns_its_version(tmp_path: Path) -> None:
 
 
 def test_kernel_found_by_bootloader_is_not_required(tmp_path: Path) -> None:
-    build = {"kernel": "/boot/vmlinuz", "bootloader": "pygrub"}
+    script(tmp_path / "pygrub", "")
+    build = {"kernel": "/boot/vmlinuz", "bootloader": "/pygrub"}
     assert missing_on({**CONFIG, "b_info": build, "disks": [], "nics": []}, tmp_path) == []
 
 

@@ -23,6 +23,7 @@ HVM = "b_info/type.hvm"
         ("hvm", {}),
         ("pvh", {}),
         ("pvh", {"b_info/bootloader": "pygrub", "b_info/kernel": "/in/the/guest"}),
+        ("pvh", {"c_info/type": "pv", "b_info/bootloader": "pygrub", "b_info/kernel": "/in/the/guest"}),
         ("pvh", {"b_info/bootloader": None, "b_info/kernel": "/usr/lib/grub-xen/grub-i386-xen_pvh.bin"}),
         ("pvh", {"b_info/type.pvh": {"pvshim_path": "/usr/lib/xen-4.20/boot/xen-shim"}}),
         ("hvm", {f"{HVM}/system_firmware": "/usr/share/ovmf/OVMF.fd", "b_info/ramdisk": "/srv/xen/web/initrd.img"}),

@@ -27,6 +27,7 @@ PROGRAMS = {
     "etc/xen/scripts/vif-common.sh": SOURCES.format("xen-hotplug-common.sh"),
     "etc/xen/scripts/xen-hotplug-common.sh": "",
     "usr/libexec/xen-qemu-system-i386": "",
+    "usr/lib/xen-4.17/bin/pygrub": "",
     "bin/checkpointd": "",
     "bin/losetup": "",
     "bin/xenstore-list": "",
@@ -59,6 +60,14 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def missing(host: Path, name: str, changes: dict[str, Any] | None = None) -> list[str]:
     return requirements.missing(xl_config(name, changes), str(host))
+
+
+def test_boot_loader_is_searched_as_by_libxl(host: Path) -> None:
+    (host / "usr/lib/xen-4.17/bin/pygrub").rename(host / "pygrub")
+    assert missing(host, "pvh") == ["the boot loader pygrub"]
+    assert missing(host, "pvh", {"b_info/bootloader": "/pygrub"}) == []
+    (host / "pygrub").rename(host / "bin/pygrub")
+    assert missing(host, "pvh") == []
 
 
 @pytest.mark.parametrize("name", ["hvm", "pvh"])
