@@ -10,7 +10,7 @@ import secrets
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from checkpointd.cli.main import exit_code_of
@@ -19,7 +19,7 @@ from checkpointd.cli.tables import fitted
 from checkpointd.daemon import units
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.util.errors import UsageError
-from deploy.demos import cluster, colo, scenario
+from deploy.demos import cluster, colo, disks, scenario
 
 DESCRIPTION = """\
 Run a guest, a secondary and a primary on this machine while clients write to the guest. Kill the primary and the
@@ -34,14 +34,25 @@ protected again without a command, the host returns, and a switchover moves the 
 etcd-server).
 
 With --colo, it compares a guest in Remus mode with one in COLO mode. It then causes a divergence, kills the host while
-the secondary VM is ahead of the last checkpoint, and verifies the promoted VM in the same way."""
+the secondary VM is ahead of the last checkpoint, and verifies the promoted VM in the same way.
+
+With --mode disks, only the guest's disk is replicated. The secondary boots the guest after the kill, and the demo
+verifies that every write that the guest has confirmed as flushed is present."""
+
+
+_DEMOS: dict[str, Callable[..., scenario.DemoResult | disks.DisksResult]] = {
+    "remus": scenario.run,
+    "colo": colo.run,
+    "disks": disks.run,
+}
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("deploy/demo", description=DESCRIPTION, formatter_class=HelpFormatter)
     kind = parser.add_mutually_exclusive_group()
     kind.add_argument("--cluster", action="store_true", help="show a cluster of three hosts instead of a pair")
-    kind.add_argument("--colo", action="store_true", help="show COLO mode beside Remus")
+    kind.add_argument("--colo", dest="mode", action="store_const", const="colo", help="the same as --mode colo")
+    kind.add_argument("--mode", choices=_DEMOS, help="the mode of the pair to show (default: remus)")
     parser.add_argument(
         "--interval",
         type=units.parse_duration,
@@ -75,7 +86,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    demo = cluster.run if args.cluster else colo.run if args.colo else scenario.run
+    demo = cluster.run if args.cluster else _DEMOS[args.mode or "remus"]
     seed = secrets.randbits(31) if args.seed is None else args.seed
     below = _short(args.work_dir)
     try:

@@ -126,7 +126,7 @@ def run(directory: Path, *, interval: int | None, memory: str, seed: int, output
             f"\nKilled the guest's host (pid {guest.pid}) and the primary (pid {primary.pid}) with SIGKILL, in the "
             "middle of an epoch."
         )
-        _check_killed(guest, primary)
+        check_killed(guest, primary)
         secondary.state("active")
         failover = time.monotonic() - killed
         replica = rig.status("secondary")["domains"][0]
@@ -192,7 +192,7 @@ def _us(nanoseconds: int | None) -> str:
     return f"{(nanoseconds or 0) / 1000:6.0f} µs"
 
 
-def _check_killed(*daemons: Daemon) -> None:
+def check_killed(*daemons: Daemon) -> None:
     for daemon in daemons:
         if daemon.wait() != -signal.SIGKILL:
             time.sleep(CTRL_C)

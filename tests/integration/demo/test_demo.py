@@ -114,7 +114,8 @@ def run_demo(directory: Path, failure: str, *options: str) -> Any:
         finally:
             demo.terminate()
     result = json.loads(lines[-1])
-    assert (result["ok"], result["violations"], result["memory_difference"]) == (True, [], "")
+    assert (result["ok"], result["violations"]) == (True, [])
+    assert "--mode=disks" in options or result["memory_difference"] == ""
     assert list(directory.iterdir()) == []
     return result
 
@@ -123,6 +124,12 @@ def run_demo(directory: Path, failure: str, *options: str) -> Any:
 def test_demo_fails_over_and_loses_nothing(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CHECKPOINTD_FENCE_COMMAND", "false")  # the demo must not use this host's settings
     assert run_demo(short, "Killed the guest's host", "--interval=20ms")["answered"] > 0
+    until(lambda: not users_of(short), "the end of all that it started")
+
+
+@pytest.mark.slow
+def test_disks_demo_boots_the_guest_with_each_confirmed_write(short: Path) -> None:
+    assert run_demo(short, "Killed the guest's host", "--mode=disks")["confirmed"] > 0
     until(lambda: not users_of(short), "the end of all that it started")
 
 
@@ -143,7 +150,7 @@ def test_demo_ctrl_c_that_reaches_the_guest_first_is_reported_as_an_interrupt(mo
     guest.wait.return_value = 0
     monkeypatch.setattr("time.sleep", Mock(side_effect=KeyboardInterrupt))  # as the signal does there
     with pytest.raises(KeyboardInterrupt):
-        scenario._check_killed(guest)
+        scenario.check_killed(guest)
 
 
 @pytest.mark.slow
