@@ -33,6 +33,11 @@ inhibit_rules:
     target_matchers: ['alertname =~ "CheckpointdGuestUnprotected|CheckpointdGuestMissing"']
     equal: [uuid]
 
+  # Each of these already reports that the guest has no standby.
+  - source_matchers: ['alertname =~ "CheckpointdGuestUnprotected|CheckpointdProtectionPending"']
+    target_matchers: ['alertname = "CheckpointdStandbyOutdated"']
+    equal: [uuid]
+
   # Without a target, every guest is missing.
   - source_matchers: ['alertname = "CheckpointdNoTargets"']
     target_matchers: ['alertname = "CheckpointdGuestMissing"']

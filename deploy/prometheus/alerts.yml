@@ -111,17 +111,23 @@ groups:
           and on (uuid) (checkpointd:guest_report or checkpointd:guest_left or checkpointd_protection_stopped)
           or last_over_time(checkpointd:guest_expected[1d]) == 1
 
-      # Some hosts report the guest as safe and others do not, or it is reported as protected on two hosts.
+      # Some hosts report the guest as safe and others do not, or it is reported as replicated from two hosts.
       - record: checkpointd:guest_disputed
         expr: >-
           group by (domain, uuid) (
             checkpointd:guest_report{state=~"protected|stopped"}
             and on (uuid) count by (uuid) (group by (uuid, state) (checkpointd:guest_report)) > 1
-            or count by (domain, uuid) (group by (domain, uuid, host) (checkpointd:guest_report{state="protected", host!=""})) > 1
+            or count by (domain, uuid) (group by (domain, uuid, host) (checkpointd:guest_report{state=~"mirrored|protected", host!=""})) > 1
           )
 
-      # 0: no data, 1: hosts disagree, 2: blocked, 3: switching, 4: unknown, 5: unprotected, 6: syncing, 7: protected,
-      # 8: stopped. The first match counts. `protected` needs a report that names the host and one that names the standby.
+      # The guests with --mode disks, according to the primary, or to the standby if the primary is not scraped.
+      - record: checkpointd:guest_in_mode_disks
+        expr: >-
+          group by (uuid) ((checkpointd_disks_mode_enabled{role="primary"} or on (uuid) checkpointd_disks_mode_enabled) == 1)
+
+      # 0: no data, 1: hosts disagree, 2: blocked, 3: switching, 4: unknown, 5: unprotected, 6: syncing, 6.5: mirrored
+      # below the chosen level, 7: protected, 7.5: mirrored in mode disks, 8: stopped. So a value below 7 is a fault.
+      # The first match counts. Both levels need a report that names the host and one that names the standby.
       - record: checkpointd:guest_state
         expr: >-
           min by (domain, uuid) (
@@ -131,6 +137,9 @@ groups:
             or on (uuid) 4 * checkpointd:guest_report{state="unknown"}
             or on (uuid) 5 * checkpointd:guest_report{state="unprotected"}
             or on (uuid) 6 * checkpointd:guest_report{state="syncing"}
+            or on (uuid) 6.5 * checkpointd:guest_report{state="mirrored", host!=""} and on (uuid) checkpointd:guest_report{standby!=""}
+              unless on (uuid) checkpointd:guest_in_mode_disks
+            or on (uuid) 7.5 * checkpointd:guest_report{state="mirrored", host!=""} and on (uuid) checkpointd:guest_report{standby!=""}
             or on (uuid) 7 * checkpointd:guest_report{state="protected", host!=""} and on (uuid) checkpointd:guest_report{standby!=""}
             or on (uuid) 8 * checkpointd:guest_report{state="stopped"}
             or on (uuid) 4 * checkpointd:guest_report
@@ -225,12 +234,12 @@ groups:
             or checkpointd:sync_progress
           ) and on (uuid) checkpointd:guest_state < 7
 
-      # The guests that are not protected, and need no further page for now. In this order: a sync has progressed in the
+      # The guests that are not even mirrored, and need no further page for now. In this order: a sync has progressed in the
       # last four minutes; it waits for such a sync of another guest; the guest's host reboots, or has just returned; it
       # waits for a drained host, for less than an hour; a pair has switched over in the last ten minutes.
       - record: checkpointd:protection_pending
         expr: >-
-          checkpointd:guest_state > 0 < 7 and on (uuid) (
+          checkpointd:guest_state > 0 <= 6 and on (uuid) (
             checkpointd:sync_progress > time() - 240
             or checkpointd:guest_report{reason="sync-queued", standby="none"}
               and on () (checkpointd:sync_progress > time() - 240 or checkpointd_sync_stalled_seconds < 240)
@@ -240,14 +249,22 @@ groups:
             or checkpointd:guest_dependency
               and on (incident) label_replace(checkpointd_cluster_host_drained == 1, "incident", "$1", "host", "(.+)")
               and on (uuid) checkpointd:guest_summary{standby="none"}
-              and on (uuid) max_over_time(checkpointd:guest_state[1h]) >= 7
+              and on (uuid) max_over_time(checkpointd:guest_state[1h]) > 6
             or checkpointd:guest_report{role="secondary", state="unprotected"}
               and on (uuid, instance) increase(checkpointd_switchovers_total[10m]) > 0
           )
 
-      # 1: protected; 0: blocked, unprotected or syncing. The other states do not show that protection has ended.
+      # 1: mirrored or protected; 0: blocked, unprotected or syncing. The other states do not show that this has ended.
       - record: checkpointd:guest_protected
-        expr: (checkpointd:guest_state == 2 or checkpointd:guest_state >= 5 <= 7) == bool 7
+        expr: (checkpointd:guest_state == 2 or checkpointd:guest_state >= 5 < 8) > bool 6
+
+      # 1: mirrored below the chosen level; 0: protected.
+      - record: checkpointd:guest_lacks_memory
+        expr: (checkpointd:guest_state >= 6.5 <= 7) == bool 6.5
+
+      # The guests that run without a standby that could take over. Each sample stands for the interval of this group.
+      - record: checkpointd:guest_without_standby
+        expr: group by (domain, uuid) (checkpointd:guest_report{state=~"unprotected|syncing"})
 
       - alert: CheckpointdGuestUnprotected
         # A short time in `blocked` or `switching` does not reset it; a longer one raises CheckpointdGuestBlocked instead.
@@ -256,7 +273,7 @@ groups:
         expr: >-
           9 * group by (domain, uuid) (resets(checkpointd:guest_protected[15m]) >= 6 and checkpointd:guest_state > 0 < 8)
           or on (uuid) checkpointd:guest_explained > 0 and on (uuid) (
-            checkpointd:guest_state < 7
+            checkpointd:guest_state <= 6
               unless (checkpointd:guest_state >= 2 and max_over_time(checkpointd:guest_state[30s]) <= 3)
             or checkpointd:guest_state == 7 and on (uuid) (
               time() - max by (uuid) (checkpointd_last_committed_timestamp_seconds
@@ -392,6 +409,40 @@ groups:
           summary: "{{ $labels.domain }} is not protected yet"
           description: >-
             Its sync is in progress, or it waits for a host after maintenance or a failure. Do not reboot its host.
+            {{ range printf "checkpointd:guest_summary{uuid='%s'}" $labels.uuid | query -}}
+            Host: {{ .Labels.host }}. Standby: {{ .Labels.standby }}.
+            {{ with .Labels.reason }}See `checkpointd runbook {{ . }}`.{{ end }}
+            {{- end }}
+
+      - alert: CheckpointdStandbyOutdated
+        # Three samples are 15 s, in one period or in several. It lasts for two minutes after the last of them, because
+        # Alertmanager sends no warning that ends within its group_wait.
+        expr: >-
+          count_over_time(checkpointd:guest_without_standby[10m]) >= 3
+          and last_over_time(checkpointd:guest_without_standby[2m]) and on (uuid) checkpointd:guest_state < 8
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-unprotected"
+          summary: "{{ $labels.domain }} has had no up-to-date standby for 15 s or more in the last ten minutes"
+          description: >-
+            A host failure at such a time would stop the guest, and could lose confirmed writes. Run `checkpointd history
+            {{ $labels.domain }}` for the cause.
+
+      - alert: CheckpointdGuestOnlyMirrored
+        # Also a guest whose memory keeps being given up, each time for less than a minute.
+        expr: >-
+          group by (domain, uuid) (
+            checkpointd:guest_state == 6.5
+            or changes(checkpointd:guest_lacks_memory[15m]) >= 11 and checkpointd:guest_state == 7
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-only-mirrored"
+          summary: "{{ $labels.domain }} is only mirrored, for a minute or repeatedly"
+          description: >-
+            A host failure would reboot the guest, but lose no confirmed write. Run `checkpointd status
+            {{ $labels.domain }}` on its host.
             {{ range printf "checkpointd:guest_summary{uuid='%s'}" $labels.uuid | query -}}
             Host: {{ .Labels.host }}. Standby: {{ .Labels.standby }}.
             {{ with .Labels.reason }}See `checkpointd runbook {{ . }}`.{{ end }}
@@ -553,7 +604,7 @@ groups:
               and on (uuid, instance) checkpointd_colo_enabled == 1
               and on (uuid, instance) time() - checkpointd_protected_timestamp_seconds{role="primary"} > 900,
               "cause", "colo-is-not-in-effect", "", "")
-          )
+          ) unless on (uuid) checkpointd:guest_in_mode_disks
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -273,6 +273,22 @@ INCIDENTS = {
         [TWO, *[(40, cluster("ab", "syncing a b full-sync", a=PROGRESS)), (20, TWO[1])] * 9],
         [titles("GuestUnprotected")],
     ),
+    "two hosts: the memory is given up for a long time": Incident(
+        [TWO, (180, cluster("ab", "mirrored a b replication-too-slow"))], [], frozenset(titles("GuestOnlyMirrored"))
+    ),
+    "two hosts: the memory is given up every minute": Incident(
+        [TWO, *[(20, cluster("ab", "mirrored a b memory-sync")), (40, TWO[1])] * 8],
+        [],
+        frozenset(titles("GuestOnlyMirrored")),
+    ),
+    "two hosts: the standby is outdated for 15 s": Incident(
+        [TWO, (15, cluster("ab", "syncing a b full-sync")), TWO], [], frozenset(titles("StandbyOutdated"))
+    ),
+    "two hosts: the standby is outdated for 5 s, three times": Incident(
+        [TWO, *[(5, cluster("ab", "unprotected a b retrying")), (100, cluster("ab", "mirrored a b"))] * 3],
+        [],
+        frozenset(titles("StandbyOutdated")),
+    ),
     "pair: single scrapes of the standby fail": Incident([PAIR, *[(5, pair(PRIMARY, None)), PAIR] * 9], []),
     "pair: a failed scrape does not delay the page for unprotected guests": Incident(
         [PAIR, (5, pair(None, ACTIVE)), (150, pair({}, ACTIVE))], [titles("GuestUnprotected")]

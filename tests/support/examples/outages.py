@@ -63,9 +63,9 @@ class Outage:
         }
 
 
-def _number(panel: str, text: str) -> int:
+def _number(panel: str, text: str) -> float:
     options = PANELS[panel]["fieldConfig"]["defaults"]["mappings"][0]["options"]
-    return next(int(number) for number, option in options.items() if option["text"] == text)
+    return next(float(number) for number, option in options.items() if option["text"] == text)
 
 
 def _scrape(phase: Phase) -> Series:
@@ -98,6 +98,12 @@ def daemon(role: str, role_state: str, state: str = "") -> Series:
     return {f'state{{{GUEST},role="{role}",checkpointd_state="{role_state}"}}': 1, **verdict}
 
 
+def mirrored(*, by_choice: bool) -> Phase:
+    roles = ("primary", "mirrored"), ("secondary", "standby")
+    modes = {role: {f'disks_mode_enabled{{{GUEST},role="{role}"}}': int(by_choice)} for role, _ in roles}
+    return pair(*(daemon(role, state, "mirrored") | modes[role] for role, state in roles))
+
+
 def down(hosts: str) -> list[tuple[str, str]]:
     return [("HostDown", host) for host in hosts]
 
@@ -112,6 +118,7 @@ SAFE, NO_DATA, NO_GUEST = "Yes: all guests are protected", "No data from any hos
 GUEST_FAULT, HOST_FAULT = "No: a guest is not protected", "No: a host has failed"
 PROTECTED, VANISHED = ("protected", "a", "b"), ("no data", "unknown", "unknown")
 MISSING = ("GuestMissing", "web")
+NO_STANDBY = [("GuestUnprotected", "web"), ("StandbyOutdated", "web")]
 
 OUTAGES = {
     "cluster: all hosts are lost": Outage([cluster(), cluster(off="abc")], NO_DATA, VANISHED, [MISSING, *down("abc")]),
@@ -149,14 +156,14 @@ OUTAGES = {
         ],
         GUEST_FAULT,
         ("unprotected", "a", "b"),
-        [("GuestUnprotected", "web")],
+        NO_STANDBY,
         within=90,
     ),
     "cluster: one host disagrees": Outage(
         [{**cluster(), "b": cluster(state="unprotected")["b"]}],
         GUEST_FAULT,
         ("hosts disagree", "a", "b"),
-        [("GuestUnprotected", "web")],
+        NO_STANDBY,
         within=60,
     ),
     "cluster: a resource fails briefly": Outage(
@@ -186,7 +193,24 @@ OUTAGES = {
         [PAIR, pair({}, ACTIVE | LEFT | {f"term{{{GUEST}}}": 6})],
         GUEST_FAULT,
         ("unprotected", "b", "none"),
-        [("GuestUnprotected", "web")],
+        NO_STANDBY,
+        within=60,
+    ),
+    "pair: a guest is mirrored in mode disks": Outage(
+        [PAIR, mirrored(by_choice=True)], "Yes: all guests are at their level", ("mirrored", "a", "b")
+    ),
+    "pair: a guest is only mirrored": Outage(
+        [PAIR, mirrored(by_choice=False)],
+        "No: a guest is only mirrored",
+        ("only mirrored", "a", "b"),
+        [("GuestOnlyMirrored", "web")],
+        within=65,
+    ),
+    "pair: the standby of a guest in mode disks is not scraped": Outage(
+        [mirrored(by_choice=True), {**mirrored(by_choice=True), "b": None}],
+        GUEST_FAULT,
+        ("unknown", "a", "unknown"),
+        [("HostDown", "b"), ("GuestUnprotected", "web")],
         within=60,
     ),
     "pair: the roles are reversed": Outage(

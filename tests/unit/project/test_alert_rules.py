@@ -117,6 +117,8 @@ def colo(*spans: tuple[float, Value], enabled: int = 1) -> Samples:
     return option | series("colo_active", PRIMARY, *spans) | both
 
 
+NO_STANDBY = {"GuestUnprotected", "StandbyOutdated"}
+
 # The samples of each scenario, and the alerts that must be firing at given minutes. A successful failover also raises
 # GuestUnprotected and HostDown, because the guest has no secondary and its old host is off.
 SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
@@ -133,7 +135,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | series("up", {"job": "checkpointd", "instance": "b"}, (20, 1))
         | pauses(5, 15),
         {4.5: set(), 5: {"Failover"}}
-        | {minute: {"Failover", "GuestUnprotected", "HostDown"} for minute in (6.5, *range(7, 16))},
+        | {minute: {"Failover", "HostDown", *NO_STANDBY} for minute in (6.5, *range(7, 16))},
     ),
     "a split brain, until one copy is discarded": (
         series("split_brain", SECONDARY, (5, 0), (10, 1), (5, 0)),
@@ -147,11 +149,11 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         states(SECONDARY, (5, "standby"), (15, "active"))
         | states({**PRIMARY, "instance": "b"}, (8, ""), (1, "syncing"), (11, "protected"))
         | states({**SECONDARY, "instance": "c"}, (8, ""), (1, "syncing"), (11, "standby")),
-        {7: {"GuestUnprotected"}, 8.5: {"GuestUnprotected"}, 9: set(), 15: set()},
+        {7: NO_STANDBY, 8.5: NO_STANDBY, 9: {"StandbyOutdated"}, 11: set(), 15: set()},
     ),
     "the promoted guest ends": (
         states(SECONDARY, (5, "standby"), (5, "active"), (10, "ended")),
-        {9: {"GuestUnprotected"}, 10: set(), 19: set()},
+        {9: NO_STANDBY, 10: set(), 19: set()},
     ),
     "the secondary is lost, and returns": (
         states(PRIMARY, (5, "protected"), (5, "disconnected"), (10, "protected"))
@@ -185,23 +187,23 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     "an engine is restarted, and cannot reach its secondary": (
         states(PRIMARY, (5, "protected"), (0.5, ""), (9.5, "connecting"))
         | series("output_blocked", {**PRIMARY, "role": "agent"}, (5, None), (10, 1)),
-        {7: {"GuestUnprotected"}},
+        {7: NO_STANDBY},
     ),
     "the fence fails until it is repaired": (
         states(PRIMARY, (5, "protected"), (15, ""))
         | states(SECONDARY, (5, "standby"), (3, "peer-lost"), (12, "active")),
-        {4: set(), 6.5: {"GuestBlocked"}, 7.5: {"GuestBlocked"}, 9: {"GuestUnprotected"}, 15: {"GuestUnprotected"}},
+        {4: set(), 6.5: {"GuestBlocked"}, 7.5: {"GuestBlocked"}, 9: NO_STANDBY, 15: NO_STANDBY},
     ),
     "the start fails until its cause is fixed": (
         states(PRIMARY, (5, "protected"), (15, ""))
         | states(SECONDARY, (5, "standby"), *[(0.5, "promoting"), (0.5, "failed")] * 3, (12, "active")),
-        {4: set(), 9: {"GuestUnprotected"}} | {minute: {"GuestBlocked"} for minute in (6.5, 7, 7.5)},
+        {4: set(), 9: NO_STANDBY} | {minute: {"GuestBlocked"} for minute in (6.5, 7, 7.5)},
     ),
     "the secondary is not ready": (
         healthy(10)
         | series("guest_state", {**SECONDARY, "state": "protected"}, (5, 1), (5, None))
         | series("guest_state", {**SECONDARY, "state": "unprotected"}, (5, None), (5, 1)),
-        {4: set(), 7: {"GuestUnprotected"}},
+        {4: set(), 7: NO_STANDBY},
     ),
     "nothing is committed, although both roles are healthy": (
         healthy(10) | series("last_committed_timestamp_seconds", SECONDARY, (5, lambda now: now), (5, 300)),
@@ -264,7 +266,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | states(SECONDARY, (5, "standby"), (10, "active"))
         | host_reachable("a", "a", (5, 1), (5, None), (5, 1))
         | host_reachable("b", "a", (5, 1), (5, 0), (5, 1)),
-        {5.5: {"HostDown"}, 7: {"GuestUnprotected", "HostDown"}, 9.5: {"GuestUnprotected", "HostDown"}, 10: set()},
+        {5.5: {"HostDown"}, 7: {"HostDown", *NO_STANDBY}, 9.5: {"HostDown", *NO_STANDBY}, 10: {"StandbyOutdated"}},
     ),
     "cluster: an isolated agent raises no alert for the others": (
         guest_states("a", (10, "protected"))
@@ -358,13 +360,23 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | states(PRIMARY, (14, "syncing"), (6, "protected"))
         | states(SECONDARY, (14, "syncing"), (6, "standby"))
         | series("sync_stalled_seconds", PRIMARY, (14, 1), (6, None)),
-        {13: {"ProtectionPending"}, 16: set(), 19: set()},
+        {13: {"ProtectionPending", "StandbyOutdated"}, 16: set(), 19: set()},
     ),
     "colo: a checkpoint every five minutes, then none": (
         colo((20, 1))
         | series("interval_seconds", PRIMARY, (20, 300))
         | series("last_committed_timestamp_seconds", PRIMARY, (20, lambda now: min(now // 300 * 300, 600))),
         {4: set(), 9: set(), 15: set(), 17: {"GuestUnprotected"}},
+    ),
+    "a guest in mode disks, with the pauses and the throttle of its earlier mode": (
+        healthy(20)
+        | pauses(20, 0)
+        | series("throttle_ratio", {**PRIMARY, "cause": "memory"}, (20, 0.9))
+        | series("disks_mode_enabled", PRIMARY, (20, 1))
+        | states(PRIMARY, (20, "mirrored"))
+        | series("guest_state", {**SECONDARY, "state": "protected"}, (20, None))
+        | series("guest_state", {**SECONDARY, "state": "mirrored"}, (20, 1)),
+        {4: set(), 19: set()},
     ),
     "a guest in Remus mode": (colo((20, 0), enabled=0), {19: set()}),
 }

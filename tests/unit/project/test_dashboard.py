@@ -147,11 +147,11 @@ def test_runbook_links_have_their_anchors() -> None:
 
 
 def test_every_guest_state_has_the_same_number_in_rules_and_panels() -> None:
-    numbers = dict(re.findall(r'(\d) \* checkpointd:guest_report{state="(\w+)"', RULES))
-    assert list(numbers.values()) == list(GuestState)
+    numbers = dict(re.findall(r'([\d.]+) \* checkpointd:guest_report{state="(\w+)"', RULES))
+    assert list(dict.fromkeys(numbers.values())) == list(GuestState)
     for title in ("Guests", "Guest history"):
         (panel,) = (each for each in PANELS if each["title"] == title)
-        assert numbers.items() <= set(re.findall(r'"(\d)": {"text": "(\w+)"', json.dumps(panel)))
+        assert numbers.items() <= set(re.findall(r'"([\d.]+)": {"text": "(?:only )?(\w+)"', json.dumps(panel)))
 
 
 def test_panel_queries_use_existing_series_and_states() -> None:

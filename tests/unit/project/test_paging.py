@@ -95,5 +95,5 @@ def test_shipped_configuration_is_valid() -> None:
 
 def test_alerts_are_few() -> None:
     severities = re.findall(r"labels: {severity: (\w+)", RULES.read_text())
-    assert len(severities) == RULES.read_text().count("- alert: ") <= 25
+    assert len(severities) == RULES.read_text().count("- alert: ") <= 27
     assert severities.count("critical") <= 8
