@@ -236,11 +236,10 @@ class _DirectMove:
     def report_protection(self) -> None:
         name, here = shlex.quote(self.name), socket.gethostname()
         namespace = " --namespace NAMESPACE_OF_THAT_SECONDARY" if self._status.hypervisor == "embedded" else ""
-        mode = " --mode disks" if self._status.mode == "disks" else ""
         self._output.line(
             f"To protect it, start `checkpointd secondary` here unless it is running, and run on {self._peer}:"
         )
-        self._output.line(f"  checkpointd primary {name} --secondary {here}{mode}{namespace}")
+        self._output.line(f"  checkpointd primary {name} --secondary {here}{namespace}")
 
 
 class _UnfitOwnerMove:

@@ -37,6 +37,9 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
   checkpointd check web --secondary 192.0.2.2 --mode colo
   checkpointd check web --secondary 192.0.2.2 --estimate
 
+The last line recommends a --mode, with the reason. With --estimate, that also depends on the guest's load. A guest that
+has a primary is checked in that primary's mode, unless --mode is given.
+
 --estimate measures for about five seconds how fast the guest changes its memory and disks, how long a pause takes, and
 the rate of the link. It warns if the guest writes faster than the link. That suspends the guest briefly up to 30
 times, as checkpoints would. Run it under a typical load. It also samples a guest that still needs changes, and marks
@@ -69,6 +72,7 @@ def run(args: argparse.Namespace) -> int:
     # Imported late, so that invalid options are reported quickly.
     from checkpointd.primary.preflight.gather import gather, gather_for_standby
     from checkpointd.primary.preflight.local_checks import exit_code, run_checks
+    from checkpointd.primary.preflight.mode_advice import recommend_mode
 
     defaults = PrimaryOptions()
     membership = Membership.load(parsed.state_dir) if parsed.secondary == defaults.secondary else None
@@ -89,11 +93,16 @@ def run(args: argparse.Namespace) -> int:
         args.result.progress("Sampling.")
         found, cost, sample = estimate(parsed, facts, standby)
         results += found
+    advice = None
+    if facts.domain and not isinstance(facts.domain, CheckpointdError):
+        advice = recommend_mode(facts.domain, results)
+        results.append(advice.result)
     code = exit_code(results)
     args.result.data = {
         "schema": SCHEMA,
         "exit_code": code,
         "items": [asdict(result) for result in results],
+        "recommended_mode": advice.mode if advice else None,
         "cost": asdict(cost) if cost else None,
         "sample": asdict(sample) if sample else None,
     }

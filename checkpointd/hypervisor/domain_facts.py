@@ -24,10 +24,11 @@ class EngineFacts:
     secondary: str | None = None
     problem: Problem | None = None
     suspend_advice: Problem | None = None  # as in PrimaryStatus
+    mirrors: bool = False  # the guest is in the state `mirrored`
 
     @property
     def protects(self) -> bool:
-        """Whether the engine reports that the guest is protected."""
+        """Whether the engine reports that the guest is at its chosen level."""
         return self.alive and self.secondary is not None and not self.problem
 
 

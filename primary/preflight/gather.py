@@ -15,6 +15,8 @@ from checkpointd import native
 from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import BASE_INTERVAL, PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
+from checkpointd.daemon.protection import MEMORY_MISSING
+from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net import host_only, shared_link
 from checkpointd.ha import requests, start_gate
@@ -112,22 +114,22 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
     try:
         domid, uuid = locate_guest(hypervisor, options)
         info = hypervisor.with_requirements(hypervisor.find(domid=domid, uuid=uuid))
-        domain = hypervisor.inspect(info, options.interval or BASE_INTERVAL, memory=options.mode != "disks")
+        primary = primary_status(info, options.run_dir)
+        mode = options.mode or (primary[1].mode if primary else None)
+        domain = hypervisor.inspect(info, options.interval or BASE_INTERVAL, memory=mode != "disks")
     except CheckpointdError as error:
         return error
-    if domain.engine is None or not domain.engine.alive:
+    if domain.engine is None or not domain.engine.alive or primary is None:
         return domain
-    return replace(domain, engine=_with_status(domain.engine, info, options.run_dir))
+    return replace(domain, engine=_engine_facts(*primary))
 
 
-def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> EngineFacts:
-    """Return `engine` with the pid, secondary and problems of the guest's primary, or unchanged if none responds."""
-    if (found := primary_status(info, run_dir)) is None:
-        return engine
-    pid, status = found
-    return replace(
-        engine, pid=pid, secondary=status.secondary, problem=status.not_ready, suspend_advice=status.suspend_advice
-    )
+def _engine_facts(pid: int, status: PrimaryStatus) -> EngineFacts:
+    """Describe the guest's running primary. A guest below its chosen level has a problem."""
+    mirrors = status.replication_state is GuestState.MIRRORED
+    is_below_level = mirrors and status.chosen_level is GuestState.PROTECTED
+    problem = status.not_ready or (status.reason or MEMORY_MISSING if is_below_level else None)
+    return EngineFacts(pid, True, status.secondary, problem, suspend_advice=status.suspend_advice, mirrors=mirrors)
 
 
 def primary_status(info: DomainInfo, run_dir: Path) -> tuple[int, PrimaryStatus] | None:

@@ -9,7 +9,6 @@ import pytest
 
 from checkpointd.admin import daemons, switchover
 from checkpointd.daemon import history
-from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.util.errors import ProtectionLostError
 from checkpointd.util.fitness import Evidence, Fitness
@@ -48,14 +47,3 @@ def test_switchover_of_an_earlier_boot_is_not_the_result(
     monkeypatch.setattr(switchover, "has_primary", lambda *_: False)
     with pytest.raises(switchover._PrimaryExitedError):
         switchover._DirectMove(tmp_path, "web", None, Mock()).poll()
-
-
-@pytest.mark.parametrize("mode", ["disks", "remus"])
-def test_command_for_the_reverse_direction_keeps_mode_disks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
-) -> None:
-    status = PrimaryStatus(uuid="uuid", domain="web", state=PrimaryState.MIRRORED, since=0, mode=mode)
-    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(state_dir=tmp_path), status))
-    lines: list[str] = []
-    switchover._DirectMove(tmp_path, "web", None, Mock(line=lines.append)).report_protection()
-    assert lines[-1].endswith(" --mode disks") == (mode == "disks")

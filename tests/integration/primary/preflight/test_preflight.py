@@ -255,7 +255,7 @@ def test_command_accepts_primary_options_and_prints_json(
     ]
     assert cli.main([*arguments, "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
-    assert (document["schema"], document["exit_code"]) == (3, 0)
+    assert (document["schema"], document["exit_code"], document["recommended_mode"]) == (3, 0, "remus")
     # The primary does not fence its secondary.
     assert [result["name"] for result in document["items"] if result["verdict"] != "ok"] == ["peer loss"]
     assert cli.main(arguments) == 0
