@@ -110,8 +110,9 @@ def _latency(primary: PrimaryStatus | None) -> str:
 def _mode(guest: GuestSummary) -> str:
     """Return the replication mode that is in effect for a guest: "colo", "remus", "disks", or "-" if unknown."""
     if primary := guest.primary:
-        return primary.colo.mode if primary.colo else primary.mode
-    if guest.replica and guest.replica.disks_only:
+        is_disks = primary.mode == "disks" and primary.state is not PrimaryState.PROTECTED  # not with an old secondary
+        return primary.colo.mode if primary.colo else "disks" if is_disks else "remus"
+    if guest.replica and guest.replica.disks_only and guest.replica.copy_to_promote != "checkpoint":
         return "disks"
     if guest.replica and guest.replica.state is SecondaryState.STANDBY:
         vm = guest.replica.secondary_vm

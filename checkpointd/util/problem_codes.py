@@ -84,6 +84,7 @@ ProblemCode: TypeAlias = (
         "engine-failed", "full-sync", "daemon-unresponsive", "possible-replica", "foreign-secondary",
         "secondary-failed", "awaiting-host", "retrying",
     ], "Guest is unprotected"]
+    | Annotated[Literal["memory-sync"], "Guest is only mirrored"]
     | Annotated[Literal[
         "waiting-for-peer", "peer-unreachable", "connection-lost", "peer-unresponsive", "key-denied",
         "handshake-failed", "handshake-aborted", "handshake-timeout", "bulk-port-unreachable", "protocol-error",
@@ -97,7 +98,6 @@ ProblemCode: TypeAlias = (
     ], "Secondary refuses the guest"]
     | Annotated[Literal["no-primary"], "Secondary is waiting"]
     | Annotated[Literal[
-        "memory-sync",
         "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow", "replica-dropped", "out-of-space",
         "no-consistent-replica", "peer-shutting-down", "output-delay-exceeded",
     ], "Sync in progress"]

@@ -259,7 +259,7 @@ groups:
         expr: (checkpointd:guest_state == 2 or checkpointd:guest_state >= 5 < 8) > bool 6
 
       # 1: mirrored below the chosen level; 0: protected.
-      - record: checkpointd:guest_lacks_memory
+      - record: checkpointd:guest_only_mirrored
         expr: (checkpointd:guest_state >= 6.5 <= 7) == bool 6.5
 
       # The guests that run without a standby that could take over. Each sample stands for the interval of this group.
@@ -429,11 +429,11 @@ groups:
             {{ $labels.domain }}` for the cause.
 
       - alert: CheckpointdGuestOnlyMirrored
-        # Also a guest whose memory keeps being given up, each time for less than a minute.
+        # Also a guest whose memory keeps being discarded, each time for less than a minute.
         expr: >-
           group by (domain, uuid) (
             checkpointd:guest_state == 6.5
-            or changes(checkpointd:guest_lacks_memory[15m]) >= 11 and checkpointd:guest_state == 7
+            or changes(checkpointd:guest_only_mirrored[15m]) >= 11 and checkpointd:guest_state == 7
           )
         for: 1m
         labels: {severity: warning}

@@ -11,7 +11,7 @@ from checkpointd.util.errors import DOCS
 
 _OTHER_HOST: Final = "The standby could not resume the guest, but can boot it."
 _TOO_BUSY: Final = "The guest writes faster than checkpoints can be replicated."
-# The problem codes that speak against checkpoints, each with the reason to give.
+# The problem codes that exclude checkpoints or make them too costly, each with the reason to give.
 _AGAINST_CHECKPOINTS: Final = {
     **dict.fromkeys(("cpu-features-missing", "peer-version-older", "peer-machine-differs"), _OTHER_HOST),
     **dict.fromkeys(("guest-throttled", "replication-too-slow"), _TOO_BUSY),

@@ -273,10 +273,10 @@ INCIDENTS = {
         [TWO, *[(40, cluster("ab", "syncing a b full-sync", a=PROGRESS)), (20, TWO[1])] * 9],
         [titles("GuestUnprotected")],
     ),
-    "two hosts: the memory is given up for a long time": Incident(
+    "two hosts: the memory is discarded for a long time": Incident(
         [TWO, (180, cluster("ab", "mirrored a b replication-too-slow"))], [], frozenset(titles("GuestOnlyMirrored"))
     ),
-    "two hosts: the memory is given up every minute": Incident(
+    "two hosts: the memory is discarded every minute": Incident(
         [TWO, *[(20, cluster("ab", "mirrored a b memory-sync")), (40, TWO[1])] * 8],
         [],
         frozenset(titles("GuestOnlyMirrored")),

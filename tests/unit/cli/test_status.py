@@ -602,6 +602,12 @@ def test_mirrored_guest_is_healthy_only_in_mode_disks(fake: FakeDaemons, run: Ru
     assert (" disks - " in text, "a failover would reboot the guest" in text) == (is_chosen, not is_chosen)
 
 
+def test_guest_in_mode_disks_that_has_checkpoints_shows_the_mode_in_effect(fake: FakeDaemons, run: Run) -> None:
+    fake.primary(mode="disks")
+    code, text = run()
+    assert (code, "protected here 192.0.2.2 remus" in unwrapped(text)) == (0, True)
+
+
 @pytest.mark.parametrize("code", ["insufficient-memory", "replication-too-slow", "readiness-check-pending"])
 def test_mirrored_guest_shows_the_cause_that_its_owner_reports(fake: FakeDaemons, run: Run, code: ProblemCode) -> None:
     mirror(fake, "owner and standby", "remus", replace(MEMORY_REFUSED, code=code))
