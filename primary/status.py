@@ -274,6 +274,8 @@ class EngineReporter:
         machine = self._machine
         if machine.state is not PrimaryState.MIRRORED:
             return machine.shortfall or machine.reason
+        if self._options.mode == "disks" and not machine.switching:
+            return None
         cause = machine.shortfall or machine.suspend_problem or self._capture_problem
         return problems.memory_given_up(cause) if cause and machine.reason else machine.reason
 

@@ -16,7 +16,7 @@ The guest is paused for one checkpoint and for its start on the other host. No f
 start the guest, it keeps running where it is. Interrupting this command does not interrupt the switchover.
 
 A mirrored guest moves live too: its memory is synced first. If its type excludes that, the move costs a reboot, and the
-command says so before it changes anything.
+command reports that before it changes anything.
 
 In a cluster, run it on any host. If --to is not the standby, it first receives the disks, while the guest stays
 protected. The command returns when the guest is protected again, or cannot be. Repeat it to wait for a move that is in

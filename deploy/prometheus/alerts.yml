@@ -397,6 +397,20 @@ groups:
             The memory or a disk of one host may be failing, so a failover could use damaged data. Check `dmesg`,
             `xl dmesg` and `smartctl` on both hosts.
 
+      - alert: CheckpointdStandbyOutdated
+        # Three samples are 15 s, in one period or in several. It lasts for two minutes after the last of them, because
+        # Alertmanager sends no warning that ends within its group_wait. It is in this group for the short interval.
+        expr: >-
+          count_over_time(checkpointd:guest_without_standby[10m]) >= 3
+          and last_over_time(checkpointd:guest_without_standby[2m]) and on (uuid) checkpointd:guest_state < 8
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-unprotected"
+          summary: "{{ $labels.domain }} has had no up-to-date standby for 15 s or more in the last ten minutes"
+          description: >-
+            A host failure at such a time would stop the guest, and could lose confirmed writes. Run `checkpointd history
+            {{ $labels.domain }}` for the cause.
+
   # A fault that stops a guest or ends its protection also raises one of the critical alerts.
   - name: checkpointd-warnings
     rules:
@@ -413,20 +427,6 @@ groups:
             Host: {{ .Labels.host }}. Standby: {{ .Labels.standby }}.
             {{ with .Labels.reason }}See `checkpointd runbook {{ . }}`.{{ end }}
             {{- end }}
-
-      - alert: CheckpointdStandbyOutdated
-        # Three samples are 15 s, in one period or in several. It lasts for two minutes after the last of them, because
-        # Alertmanager sends no warning that ends within its group_wait.
-        expr: >-
-          count_over_time(checkpointd:guest_without_standby[10m]) >= 3
-          and last_over_time(checkpointd:guest_without_standby[2m]) and on (uuid) checkpointd:guest_state < 8
-        labels: {severity: warning}
-        annotations:
-          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-unprotected"
-          summary: "{{ $labels.domain }} has had no up-to-date standby for 15 s or more in the last ten minutes"
-          description: >-
-            A host failure at such a time would stop the guest, and could lose confirmed writes. Run `checkpointd history
-            {{ $labels.domain }}` for the cause.
 
       - alert: CheckpointdGuestOnlyMirrored
         # Also a guest whose memory keeps being discarded, each time for less than a minute.
