@@ -43,7 +43,7 @@ def answer(
     the state of any replica of it that this host already has.
     """
     info = check.info
-    results = readiness.results(info, colo=check.colo)
+    results = readiness.results(info, colo=check.colo, memory=not check.disks_only)
     overwrite = _check_overwrite(check, options, hypervisor, facts)
     split_brain = overwrite if overwrite and overwrite.code == start_rules.RefusalCode.SPLIT_BRAIN else None
     if not first_refusal(results) and (problem := (None if split_brain else overwrite) or facts.problem):

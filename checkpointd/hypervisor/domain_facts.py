@@ -24,7 +24,7 @@ class EngineFacts:
     secondary: str | None = None
     problem: Problem | None = None
     suspend_advice: Problem | None = None  # as in PrimaryStatus
-    mirrors: bool = False  # the guest is in the state `mirrored`
+    mode: str | None = None  # its --mode
 
     @property
     def protects(self) -> bool:

@@ -431,6 +431,7 @@ class CheckRequest:
     generations: _Generations = ()  # as in Hello
     colo: bool = False  # as in Hello
     disks: DiskLineage = field(default_factory=DiskLineage)  # as in Hello
+    disks_only: bool = False  # as in Hello
 
 
 @serializable

@@ -49,6 +49,7 @@ ADDED_FIELDS = [
     AddedField(18, "HELLO", ("mirrors",), assumed=False),
     AddedField(18, "HELLO", ("disks_only",), assumed=False),
     AddedField(18, "SETTINGS", ("disks_only",), assumed=False),
+    AddedField(18, "CHECK_REQUEST", ("disks_only",), assumed=False),
     AddedField(18, "HELLO_ACK", ("mirrors",), assumed=False),
     AddedField(18, "HELLO_ACK", ("has_memory",), assumed=True),
 ]

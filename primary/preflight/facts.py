@@ -33,6 +33,7 @@ class PrimaryConfig:
     has_peer_fence: bool = False
     peer_fence_problem: Problem | None = None  # why fencing the secondary's host would fail
     colo: bool = False  # --mode colo
+    mode: str | None = None  # --mode, or else that of the guest's running primary
     host_memory: int = 0  # on which the default sizes depend
 
 

@@ -104,7 +104,8 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, Lineage]:
     with suppress(OSError):  # shared_link.check() reports that the interfaces cannot be read
         facts = replace(facts, host_only=host_only.check(hypervisor.attachments(domain.info)))
     colo_problem = hypervisor.check_colo(domain.info) if facts.config.colo else None
-    return replace(facts, domain=domain, colo_problem=colo_problem), lineage
+    config = replace(facts.config, mode=options.mode or (domain.engine.mode if domain.engine else None))
+    return replace(facts, config=config, domain=domain, colo_problem=colo_problem), lineage
 
 
 # -------------------------------------------------------------------- the guest
@@ -126,10 +127,9 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
 
 def _engine_facts(pid: int, status: PrimaryStatus) -> EngineFacts:
     """Describe the guest's running primary. A guest below its chosen level has a problem."""
-    mirrors = status.replication_state is GuestState.MIRRORED
-    is_below_level = mirrors and status.chosen_level is GuestState.PROTECTED
+    is_below_level = status.replication_state is GuestState.MIRRORED and status.chosen_level is GuestState.PROTECTED
     problem = status.not_ready or (status.reason or MEMORY_MISSING if is_below_level else None)
-    return EngineFacts(pid, True, status.secondary, problem, suspend_advice=status.suspend_advice, mirrors=mirrors)
+    return EngineFacts(pid, True, status.secondary, problem, status.suspend_advice, status.mode)
 
 
 def primary_status(info: DomainInfo, run_dir: Path) -> tuple[int, PrimaryStatus] | None:
@@ -160,7 +160,9 @@ def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, lineage: L
     # The guest controls `nr_pfns`, and the protocol has no encoding for an invalid value.
     if not isinstance(facts.domain, DomainFacts) or not 0 < facts.domain.info.nr_pfns <= facts.domain.info.max_pfns:
         return replace(facts, no_secondary=Problem("no-secondary", "Not queried, because of the refusal above."))
-    check = CheckRequest(facts.domain.info, lineage.generations, facts.config.colo, lineage.disks)
+    check = CheckRequest(
+        facts.domain.info, lineage.generations, facts.config.colo, lineage.disks, facts.config.mode == "disks"
+    )
     context = new_context()
     try:
         found = query_secondary(context, endpoint, keys, check, timeout)

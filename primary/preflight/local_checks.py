@@ -134,7 +134,7 @@ def _engine(domain: DomainFacts) -> CheckResult:
         return ok("engine", "None is attached.")
     who = f"Process {engine.pid}" if engine.pid is not None else "Another process"
     if engine.protects:
-        action = "mirrors" if engine.mirrors else "protects"
+        action = "mirrors" if engine.mode == "disks" else "protects"
         return ok("engine", f"{who} {action} the guest, with the secondary at {engine.secondary}.")
     if engine.alive and engine.secondary is not None:
         message = f"{who} is attached, but the guest is not protected: {engine.problem}"

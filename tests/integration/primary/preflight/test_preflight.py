@@ -264,6 +264,18 @@ def test_command_accepts_primary_options_and_prints_json(
     assert cli.main([*arguments, "--interval", "soon"]) == 2
 
 
+@pytest.mark.parametrize("source", ["option", "primary"])
+def test_secondary_checks_only_a_boot_in_mode_disks(
+    pair: Pair, secondary: Secondary, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    guest = pair.guest(disk=2 << 20)
+    if source == "primary":
+        status = pair.engine(guest, secondary, mode="disks").wait("mirrored")
+        monkeypatch.setattr("checkpointd.primary.preflight.gather.primary_status", lambda *_: (1, status))
+    results = check(pair, secondary.ports, mode="disks" if source == "option" else None)
+    assert next(each for each in results if each.name == "peer memory").message.startswith("A boot of the guest")
+
+
 def test_incoming_domain_of_xl_is_not_taken_for_the_guest(
     pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
