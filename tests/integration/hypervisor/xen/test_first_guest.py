@@ -16,6 +16,7 @@ import pytest
 from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError, WrongHostError
 from deploy.demos.cluster_rig import wait_ready
 from tests.integration.hypervisor.xen.test_commands import Hosts, cluster, etcd  # noqa: F401 (fixtures)
+from tests.support.fakes.dom0 import UUID
 from tests.support.fakes.xen_host import cpus
 from tests.support.fakes.xen_host.cpus import NEWER, OLDER
 from tests.support.harness.files import find_files
@@ -133,13 +134,13 @@ def test_check_lists_all_changes_and_one_restart_makes_them(cluster: Hosts) -> N
     assert (a.domid, domain_type(a), a.config.read_text()) == (3, "pv", PV)
 
 
-@guest(PV, OLDER)
+@guest(f"{PV}uuid = '{UUID}'\n", OLDER)
 def test_mode_disks_changes_only_the_disk_and_the_pv_guest_boots_on_its_standby(cluster: Hosts) -> None:
     a, b = cluster
     assert "Add --restart" in call(b, "protect web --mode disks")[1]
     b.run("protect", "web", "--restart", "--mode", "disks")
     edited = set(a.config.read_text().splitlines()) - set(PV.splitlines())
-    assert sorted(line.split("=")[0].strip() for line in edited) == ['"format', "uuid"]
+    assert sorted(line.split("=")[0].strip() for line in edited) == ['"format', "uuid"]  # the latter was there
     assert (a.domid, domain_type(a), b.toolstack.domains()) == (2, "pv", {})
     value = a.write()
     a.power_off()
