@@ -69,7 +69,7 @@ def _ready_hosts(observer: Rig) -> set[str]:
     """Return the names of the hosts that could be a standby, by the status of one host's agent."""
     status = observer.status("agent")
     encoded = {**status.get("peers", {}), observer.name: status.get("report")}
-    reports = {host: codec.decode(HostReport, each) for host, each in encoded.items() if each}
+    reports = {host: codec.decode(HostReport, each, lenient=True) for host, each in encoded.items() if each}
     return {host for host, report in reports.items() if report.can_be_standby}
 
 

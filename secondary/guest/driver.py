@@ -26,6 +26,7 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
 from checkpointd.secondary.disk.monitor import VolumeMonitor, VolumesVerified
@@ -199,6 +200,9 @@ class GuestDriver:
         hello = self._connections.hello
         if hello is None or self.state in PROMOTED or (self.is_idle and not self._worker.nbytes):
             return 0
+        report = self.machine.session.report
+        if report and report.problem and report.problem.code == "insufficient-memory":
+            return self._worker.nbytes // PAGE_SIZE  # or two guests could refuse each other the room for one
         return hello.info.ram_pages
 
     @property
@@ -256,7 +260,8 @@ class GuestDriver:
         """Return a summary of the guest's state. If an event changes it, the status is published at once."""
         machine, session = self.machine, self.machine.session
         vm = self._colo.report, session.output_acked, session.vm_lost
-        return machine.state, machine.reason, session.resync_reason, session.has_memory, self.peer_connected, vm
+        memory = session.has_memory, session.report
+        return machine.state, machine.reason, session.resync_reason, memory, self.peer_connected, vm
 
     def build_status(self) -> ReplicaStatus:
         """Build the guest's status for publication, and record whether the guest could fail over now."""
@@ -360,7 +365,8 @@ class GuestDriver:
                 self._on_settings(message)
             case messages.SyncRequest() if has_live_session(self.machine):
                 self._send(self._host.syncs.request(self.uuid, message, self._clock()))
-            case messages.MemoryRequest(attempt, wanted):
+            # A disk epoch must not queue behind a job that waits for the last change. The request is repeated.
+            case messages.MemoryRequest(attempt, wanted) if not self._worker.is_changing_memory:
                 is_new = wanted and attempt > self.machine.session.attempt
                 self._handle(ev.MemoryRequested(session, attempt, wanted, self._shortage() if is_new else None))
             case messages.ColoRequest(attempt):
@@ -696,7 +702,8 @@ class GuestDriver:
                 self._connections.reply(step)
             case ev.OpenMemory(attempt):
                 self._cancel_digests()
-                self._jobs.replica.submit(self._worker.open_memory, attempt, self._jobs.events.put)
+                displaced = self._host.readiness.displaced_by(self._hello.info)
+                self._jobs.replica.submit(self._worker.open_memory, attempt, displaced, self._jobs.events.put)
             case ev.FreeMemory():
                 self._cancel_digests()
                 self._jobs.replica.submit(self._worker.free_memory, self._jobs.events.put)

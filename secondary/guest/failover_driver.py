@@ -25,7 +25,7 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, StateError
-from checkpointd.util.problem import sentence
+from checkpointd.util.problem import Problem, sentence
 from checkpointd.util.proc import boot_id
 
 
@@ -98,7 +98,7 @@ class FailoverDriver:
             case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord() | ev.CancelPromotion():
                 jobs.record.submit(self._store, machine.record, step)
             case ev.StartGuest(has_memory=False):
-                jobs.replica.submit(self._worker.start_from_disks, machine.term)
+                jobs.replica.submit(self._start_from_disks, machine.term)
             case ev.StartGuest(_, secondary_vm=secondary_vm, may_boot=may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
                 jobs.replica.submit(self._worker.unmap_promoted)
@@ -121,8 +121,17 @@ class FailoverDriver:
 
     # ------------------------------------------------------------ jobs
 
+    def _obstacle(self) -> Problem | None:
+        """Return why the guest could not start here now, or None. Unlike a checkpoint, a boot still needs memory."""
+        shortage = self._host.readiness.boot_shortage(self._worker.guest) if self._worker.would_boot else None
+        return shortage or self._volumes.before_failover()
+
+    def _start_from_disks(self, term: int) -> ev.GuestStarted | ev.StartFailed:
+        self._host.retentions.free(self._host.readiness.displaced_by(self._worker.guest))
+        return self._worker.start_from_disks(term)
+
     def _fence(self, attempt: int, term: int, epoch: int, since_ns: int, cancelled: threading.Event) -> ev.FenceDone:
-        if problem := self._volumes.before_failover():  # the old guest would be stopped in vain
+        if problem := self._obstacle():  # the old guest would be stopped in vain
             return ev.FenceDone(attempt, FenceResult(False, str(problem)), self._host.clock())
         return self._fencer.fence(attempt, term, epoch, since_ns, returned=cancelled.is_set)
 
@@ -133,7 +142,7 @@ class FailoverDriver:
         result = self._worker.flush_vm_disks() if claim.secondary_vm else self._worker.flush_disks()
         if isinstance(result, ev.SecondaryVmEnded):
             return WritePrepared(claim, f"The secondary VM has ended: {sentence(result.text)}", result)
-        problem = result or self._volumes.before_failover()
+        problem = result or self._obstacle()
         return WritePrepared(claim, str(problem) if problem else None)
 
     def _prepare_cancellation(self, write: ev.CancelPromotion) -> WritePrepared:

@@ -428,6 +428,17 @@ class ReadinessCheck:
                 facts = reclaimed(guest, self._measured(facts))
         return assess(guest, facts, memory=memory)
 
+    def boot_shortage(self, guest: DomainInfo) -> Problem | None:
+        """Return a problem if this host is known to lack the memory to boot the guest now. What other guests have only
+        reserved counts as free. Never blocks.
+        """
+        with suppress(HypervisorError):
+            facts = reclaimed(guest, self._measured(self._configured(guest, resolve=False)))
+            own = {uuid: each for uuid, each in facts.replicas.items() if uuid == guest.uuid}
+            if facts.capacity:
+                return first_refusal([_boot_memory(guest, replace(facts, replicas=own), facts.capacity)])
+        return None
+
     def displaced_by(self, guest: DomainInfo) -> list[str]:
         """Return the UUIDs of the guests whose retained memory has to be freed for this guest's replica. The list is
         empty if the replica fits anyway. Never blocks.

@@ -147,6 +147,17 @@ class ReplicaWorker:
         """Whether the replica's pages are being moved to a new domain, or are about to be, so start() would be slow."""
         return self._restorer.is_preparing
 
+    @property
+    def guest(self) -> DomainInfo:
+        """The guest's description in the current session."""
+        assert self._described is not None, "a session has started"
+        return self._described.info
+
+    @property
+    def is_changing_memory(self) -> bool:
+        """Whether the replica's memory is being created or freed, so that a job which needs it would wait."""
+        return self._memory_thread.running
+
     def unverified(self, info: DomainInfo) -> list[str]:
         """List the requirements of a failover that cannot be tested in advance."""
         return self._restorer.unverified(info)
@@ -212,6 +223,8 @@ class ReplicaWorker:
         self._described = GuestDescription(hello.info, hello.static_records)
         # Not shared with the server thread, which has a key object for frames.
         self._key = DigestKey(hello.digest_seed)
+        if self._replica is not None and self._replica.nr_pfns != hello.info.nr_pfns:
+            self._epoch = None
         self._prepare_replica(hello.info)
         return self.open_disks(hello, address, {})
 
@@ -234,7 +247,6 @@ class ReplicaWorker:
             self._replica.max_pages = info.max_pages
             if self._replica.nr_pfns != info.nr_pfns:
                 self._close_replica()
-                self._epoch = None
 
     def open_disks(self, hello: Hello, address: str, content: Mapping[str, ContentReport]) -> OpenResult:
         """Open the disks for the session, if its primary may overwrite them, and then the replica. Return None on
@@ -263,19 +275,22 @@ class ReplicaWorker:
             return MemoryUnavailable(hello.session, str(error))
         return None
 
-    def open_memory(self, attempt: int, report: Callable[[MemoryOpened | Exception], None]) -> None:
+    def open_memory(
+        self, attempt: int, displaced: list[str], report: Callable[[MemoryOpened | Exception], None]
+    ) -> None:
         """Begin to create the replica's memory for a sync, unless it is sound, and return. `report` gets the result on
-        another thread, and admit() then takes pages.
+        another thread, and admit() then takes pages. `displaced`: the guests whose retained memory is freed first.
         """
         self._memory_thread.wait()
         self._attempt, self._takes_pages, self.memory_failure = attempt, False, None
         if not self._intact:
             self._invalidate_memory()
-        self._run_in_background(lambda: report(MemoryOpened(self._session, self._open_memory())), report)
+        self._run_in_background(lambda: report(MemoryOpened(self._session, self._open_memory(displaced))), report)
 
-    def _open_memory(self) -> MemoryReport:
+    def _open_memory(self, displaced: list[str]) -> MemoryReport:
         assert self._described is not None, "a session has started"
         try:
+            self._retentions.free(displaced)
             if not self._intact:
                 self._close_replica()
             self._context_checked = False
@@ -454,7 +469,7 @@ class ReplicaWorker:
         """Verify and repair the replica's prepared domain (see Restorer.prepare()), and return any damage to the
         replica. Once found, damage is returned until the replica is dropped.
         """
-        if self._memory_thread.running:
+        if self.is_changing_memory:
             return None
         if self._replica is not None and self._damage is None:
             self._damage = self._replica.damage or self._restorer.prepare(self._replica)
@@ -658,8 +673,7 @@ class ReplicaWorker:
 
     def start_from_disks(self, term: int) -> GuestStarted | StartFailed:
         """Boot a mirrored guest in the failover's `term`, from the disks of the committed epoch."""
-        assert self._described is not None, "a session has started"
-        info = self._described.info.in_term(term)
+        info = self.guest.in_term(term)
         self._invalidate_memory()
         self._restorer.cancel_context_check()
         try:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import NoSpaceError
-from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor, EmbeddedRestorer
 from checkpointd.primary.machine import yield_policy
 from checkpointd.wire.frames import Kind
 from tests.support.harness.clock import NEVER_NS, ON_REQUEST_NS
@@ -173,3 +174,33 @@ def test_failed_disk_moves_a_mirrored_guest_by_a_boot(pair: Pair, monkeypatch: p
     engine.clock.jump(yield_policy.CONFIRMATION_NS)
     assert secondary.wait(guest, "active").promoted_copy == "disks"
     assert [guest.client("reader-" + key).get(key).value for key in KEYS] == ["one"] * len(KEYS)
+
+
+def limit_memory(monkeypatch: pytest.MonkeyPatch, free: list[int]) -> None:
+    """Make the host report `free[0]` bytes of free memory."""
+    capacity = EmbeddedHypervisor.capacity
+    monkeypatch.setattr(EmbeddedHypervisor, "capacity", lambda self: replace(capacity(self), memory_free=free[0]))
+
+
+def test_standby_does_not_fence_the_owner_until_it_can_boot(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    guest, secondary, _ = mirrored(pair, mode="disks")
+    save_keys(guest, "one")
+    limit_memory(monkeypatch, free := [0])
+    secondary.drop_control_messages()
+    secondary.clock.expire(lambda: "A boot of the guest needs" in str(secondary.status(guest).reason), "the refusal")
+    assert guest.process.poll() is None
+    free[0] = 1 << 30
+    secondary.expire(guest, "active")
+    assert guest.client("reader").get(KEYS[0]).value == "one"
+
+
+def test_standby_with_room_for_one_of_two_guests_protects_one(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    memory, secondary = 32 << 20, pair.secondary()
+    guests = [pair.guest(memory=memory, domid=domid, disk=DISK) for domid in (4, 5)]
+    engines = [pair.engine(guest, secondary, mode="disks") for guest in guests]
+    for engine in engines:
+        engine.wait("mirrored")
+    limit_memory(monkeypatch, [memory * 3 // 2])
+    for engine in engines:
+        engine.reload(mode="remus")
+    until(lambda: any(engine.service.status().state == "protected" for engine in engines), "one protected guest")

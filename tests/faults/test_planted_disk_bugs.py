@@ -117,12 +117,12 @@ def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, m
 
     join = PartBuffer.join
 
-    def premature(self: PartBuffer) -> Any:
+    def premature(self: PartBuffer, **options: Any) -> Any:
         if self.end and len(self.frames) < self.end.frames:
             self.frames = dict(enumerate(frame for _, frame in sorted(self.frames.items())))
             nbytes = sum(len(content) for _, content in self.frames.values())
             self.end = replace(self.end, frames=len(self.frames), nbytes=nbytes)
-        return join(self)
+        return join(self, **options)
 
     if planted:
         monkeypatch.setattr(PartBuffer, "join", premature)
