@@ -954,8 +954,9 @@ class PrimaryMachine:
             self._in_flight.add(staged)
             nbytes = (event.pages - event.empty) * PAGE_SIZE + event.writes
             is_uncached = 2 * event.uncached >= event.pages
-            is_full = self._next.mirrors and self.flow.window.fills_mirrored_part(nbytes)
-            self.flow.window.queued(nbytes, self._now, is_uncached=is_uncached, is_full=is_full)
+            self.flow.window.queued(
+                nbytes, self._now, is_uncached=is_uncached, is_mirrored=self._next.mirrors and not final
+            )
         else:
             # Nothing to send, but the arena owns the dirty bits of pages that the secondary already has. No earlier
             # epoch can clear them, because the first checkpoint ends the use of the secondary's digests

@@ -32,6 +32,8 @@ PART_DELAYS: Final = 10
 # It also lasts for several times the fixed cost of a part, so that the link is idle for at most a fifth of the time.
 MIRRORED_PART_NS: Final = 25_000_000
 MIRRORED_PART_COSTS: Final = 4
+# Its least size, with which its slow start begins. Two of them take 2 s on an eighth of 1 Mb/s, while clients wait.
+MIN_MIRRORED_BYTES: Final = 16 << 10
 MAX_WINDOW_BYTES: Final = 512 << 20  # half of the largest arena; a guest that fills this can overshoot by 200 MiB
 MAX_WINDOW_FILL: Final = 0.75  # of an arena; the rest is for what the guest dirties until it has suspended
 MIN_SAMPLE_BYTES: Final = 2 << 20  # the time of a smaller part is mostly fixed cost
@@ -51,7 +53,8 @@ RISKED_BYTES: Final = 128 << 20  # what 1 Gb/s carry in about that time; enough 
 class Part(NamedTuple):
     nbytes: int
     is_uncached: bool  # most of its pages were not in the delta cache
-    is_full: bool  # it has about the largest size that is allowed, so it counts for the speed however small that is
+    is_full: bool  # it has about `mirrored_part_bytes`, so it counts for the speed however small that is
+    in_slow_start: bool  # unless it is also fast, because its time may then be mostly fixed cost
 
 
 class Window:
@@ -70,7 +73,7 @@ class Window:
         self.parts: deque[Part] = deque()  # those in flight
         self._is_measured = False
         self._fixed_ns = 0  # the time of the last small part until its ack
-        self._slow_start = SLOW_START_BYTES
+        self._largest = 0  # bytes of the largest part that was acked
         self._link_bytes = self._link_ns = 0.0  # decaying sums, of the time in which parts were in flight
         self._started = 0  # when the transmission of the first began
         self.blocked_ns = 0  # time since then that the epoch loop has spent on captures, and could not send or receive
@@ -116,13 +119,12 @@ class Window:
     def mirrored_part_bytes(self) -> int:
         """The size limit in bytes for a pre-copy part while disk epochs release the guest's output."""
         part_ns = max(MIRRORED_PART_NS, MIRRORED_PART_COSTS * max(self._fixed_ns, self.round_trip_ns))
-        return min(self.sync_part_bytes, round(max(part_ns / self.ns_per_byte, MIN_PART_BYTES)))
+        in_time = min(part_ns, SYNC_PART_NS, MAX_DELAY_SHARE * self.limit_ns) / self.ns_per_byte
+        return round(max(min(in_time, SLOW_START_FACTOR * self._largest), MIN_MIRRORED_BYTES))
 
-    def fills_mirrored_part(self, nbytes: int) -> bool:
-        """Return whether a pre-copy part has about the size of `mirrored_part_bytes`, and so shows the speed. It does
-        not while slow start limits that size, because its time is then mostly fixed cost.
-        """
-        return self.mirrored_part_bytes <= min(2 * nbytes, self._slow_start - 1)
+    @property
+    def _slow_start(self) -> int:
+        return max(SLOW_START_FACTOR * self._largest, SLOW_START_BYTES)
 
     @property
     def write_limit(self) -> int:
@@ -148,15 +150,18 @@ class Window:
         if nbytes >= MIN_WINDOW_BYTES:
             self._pause_ns_per_byte = (self._pause_ns_per_byte + ns / nbytes) / 2
 
-    def queued(self, nbytes: int, now: int, *, is_uncached: bool = True, is_full: bool = False) -> None:
+    def queued(self, nbytes: int, now: int, *, is_uncached: bool = True, is_mirrored: bool = False) -> None:
+        """Record a staged part. `is_mirrored`: it is pre-copy between disk epochs."""
         if not self.parts:
             self._started, self.blocked_ns = now, 0
-        self.parts.append(Part(nbytes, is_uncached, is_full))
+        is_full = is_mirrored and 2 * nbytes >= self.mirrored_part_bytes
+        in_slow_start = is_full and self.mirrored_part_bytes >= SLOW_START_FACTOR * self._largest
+        self.parts.append(Part(nbytes, is_uncached, is_full, in_slow_start))
 
     def discard(self) -> None:
         """Record that the parts in flight are discarded with their session. The next one measures the rate again."""
         self.parts.clear()
-        self._slow_start, self._is_measured = SLOW_START_BYTES, False
+        self._largest, self._is_measured = 0, False
 
     def transmitted(self, nbytes: int, ns: int) -> None:
         """Update the measured rate of the link with the `nbytes` that it has carried in the last `ns`."""
@@ -174,13 +179,15 @@ class Window:
         `delivered`: the time at which the part arrived at the secondary. `in_sync`: it belongs to a sync, where even a
         small part counts for the speed if it was slow.
         """
-        (nbytes, is_uncached, is_full), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
+        nbytes, is_uncached, is_full, in_slow_start = self.parts.popleft()
+        elapsed_ns, self._started = now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
-        self._slow_start = max(self._slow_start, SLOW_START_FACTOR * nbytes)
-        is_slow = in_sync and nbytes >= MIN_PART_BYTES and elapsed_ns - self.round_trip_ns >= SLOW_SAMPLE_NS
-        if nbytes < MIN_PART_BYTES // 2:
+        self._largest = max(self._largest, nbytes)
+        is_large = is_full or nbytes >= MIN_PART_BYTES
+        is_slow = in_sync and is_large and elapsed_ns - self.round_trip_ns >= SLOW_SAMPLE_NS
+        if nbytes < MIN_PART_BYTES // 2 and not is_full:
             self._fixed_ns = max(elapsed_ns - blocked_ns, 0)
-        if is_slow or is_full or nbytes >= min(MIN_SAMPLE_BYTES, self.nbytes // 2):
+        if is_slow or (is_full and not in_slow_start) or nbytes >= min(MIN_SAMPLE_BYTES, self.nbytes // 2):
             # During a capture, the link may have been busy or idle. Any rate between these two cases is possible.
             longest_ns = max(elapsed_ns - self.round_trip_ns, 1)
             sample = min(max(self.ns_per_byte, (longest_ns - blocked_ns) / nbytes), longest_ns / nbytes)
