@@ -135,7 +135,14 @@ def take_a_trial_epoch_for_a_replica(patch: pytest.MonkeyPatch) -> None:
 
 
 def resume_from_a_checkpoint_after_a_failed_audit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SecondaryMachine, "_drop_memory", lambda *_: True)
+    original = SecondaryMachine._drop_memory
+
+    def drop_memory(self: SecondaryMachine, cause: Problem) -> bool:
+        had_memory, is_dropped = self.session.has_memory, original(self, cause)
+        self.session.has_memory = had_memory
+        return is_dropped
+
+    patch.setattr(SecondaryMachine, "_drop_memory", drop_memory)
 
 
 def boot_despite_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
