@@ -134,6 +134,7 @@ class PrimaryMachine:
         self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
         self._yield = YieldPolicy(policy, last_yield, failed_yield)
         self._earlier_epoch: int | None = None  # epoch of an earlier session's replica that has all released output
+        self._logs_memory = False  # the guest's dirty log is enabled, which outlasts an attempt and a session
         self._has_checkpoint = False  # `acked_epoch` has the guest's memory, which has not been given up since
         self._memory: MemoryAttempts | None = None  # None: the session has no disk epochs
         self._connecting_ns = now  # when the state `connecting` last began
@@ -661,6 +662,7 @@ class PrimaryMachine:
             self._follow_mode()
             return
         self._emit(e.StartFullSync(peer_empty=not event.has_image))
+        self._logs_memory = True
         if event.has_image:
             self._emit(e.FetchDigests())
         else:
@@ -776,6 +778,7 @@ class PrimaryMachine:
         if self._switchover.awaits_memory and (problem := self.shortfall):
             self._switchover.cancel(problem, self._now)
         uses_memory = memory.step is not MemoryStep.OFF or not self._next.mirrors
+        uses_memory |= self._logs_memory and self.state is PrimaryState.MIRRORED
         if uses_memory and not (self._wants_memory or self._switchover.is_pending):
             self._give_up_memory(memory, None)
         settled = not any(part.is_stripped for part in self._in_flight)
@@ -796,6 +799,7 @@ class PrimaryMachine:
         elif memory.step is MemoryStep.REQUESTED:
             memory.accepted(has_image=report.has_image)
             self._emit(e.StartMemorySync(peer_empty=not report.has_image))
+            self._logs_memory = True
             if report.has_image:
                 self._emit(e.FetchDigests())
             else:
@@ -812,6 +816,7 @@ class PrimaryMachine:
             for part in self._in_flight:
                 self.flow.window.queued(part.writes, self._now)
         self._emit(e.EndMemorySync(reconnect=is_stripped, for_good=not self._wants_memory))
+        self._logs_memory &= self._wants_memory
         self._next.end_memory(self._now)
         self._delay_limit.memory_given_up(self.policy.max_output_delay_ns, self._now)
         if self.state in UP_TO_DATE:

@@ -101,6 +101,15 @@ def test_output_of_a_disk_epoch_is_released_only_at_its_ack() -> None:
     assert e.ReleaseOutput(session.closed) in session.feed(e.Acked(sent.epoch, sent.part))
 
 
+def test_mode_disks_between_two_attempts_disables_the_dirty_log_once() -> None:
+    session = Session().protect()
+    session.acks = False  # so that no attempt follows
+    session.feed(e.MemoryReported(session.attempt, problem=NO_ROOM))
+    session.feed(e.PolicyChanged(replace(session.machine.policy, replicates_memory=False)))
+    session.run()
+    assert [step.for_good for step in of_kind(e.EndMemorySync, session.steps)] == [False, True]
+
+
 def test_mode_disks_declines_the_memory() -> None:
     session = Session(replicates_memory=False)
     session.run(2000 * MS)
