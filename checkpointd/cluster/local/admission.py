@@ -91,20 +91,21 @@ def try_out(
     host: str,
     *,
     source: Lineage | None,
+    memory: bool,
 ) -> list[CheckResult]:
     """Test whether this host can be a guest's standby: create its missing volumes, check that it could start here, and
     remove them again. Return the result of each check. With `source`, the owner's lineage, also check that the owner's
-    copy may overwrite the one here. Raises nothing.
+    copy may overwrite the one here. `memory`: as for ReadinessCheck. Raises nothing.
     """
     try:
         with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
-            results = readiness.results(info)
+            results = readiness.results(info, memory=memory)
             if source and not first_refusal(results):
                 OverwriteCheck(records, hypervisor, info.uuid).check(info, source, None)
             raise _RefusedError
     except CheckpointdError as error:
         storage = refused("peer storage", problem_of(error).code, str(error), "", RefusedError)
-        return [storage, *readiness.results_without_blocking(info)]
+        return [storage, *readiness.results_without_blocking(info, memory=memory)]
     return results
 
 
@@ -115,13 +116,15 @@ def prepare(
     records: OwnershipStore,
     readiness: ReadinessCheck,
     host: str,
+    *,
+    memory: bool,
 ) -> Problem | None:
     """Create a guest's missing volumes here, and check that this host can be its standby. Return why it cannot, in
     which case nothing has changed, or None. Takes a second or more. `sparse` has the allocated bytes of each disk that
-    is thin on the owner, and `host` is this host's name. Raises CheckpointdError.
+    is thin on the owner, and `host` is this host's name. `memory`: as for ReadinessCheck. Raises CheckpointdError.
     """
     with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse, host):
-        if problem := readiness.problem(info):
+        if problem := readiness.problem(info, memory=memory):
             raise _RefusedError
         hypervisor.volumes(info)  # that check omits them during a session, and `configure` may have changed the disks
     return problem

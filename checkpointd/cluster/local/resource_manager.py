@@ -685,7 +685,7 @@ class LocalHost:
         info = _as_remote(action.spec.info).for_boot()
         readiness = self._readiness()
         check = readiness.problem_without_blocking if action.required_epoch is None else readiness.problem
-        if problem := self._check_uplinks(info) or check(info):
+        if problem := self._check_uplinks(info) or check(info, memory=False):
             raise HypervisorError(f"{info.name} cannot boot here, so it is left to its owner. {problem}")
         replica_claim.claim(self.records, info.uuid, action.term, action.required_epoch or 0)
 
@@ -916,9 +916,10 @@ class LocalHost:
         try:
             if problem := self._check_vacant(info, owner) or self._check_uplinks(info):
                 return problem
-            readiness = self._readiness(other_cpus)
+            readiness, memory = self._readiness(other_cpus), not spec.mirrors_only
             # A split brain precedes the probe of the volumes, during which `discard` would find them in use.
-            if problem := readiness.problem_without_blocking(info) or self.records.load(info.uuid).conflict:
+            problem = readiness.problem_without_blocking(info, memory=memory)
+            if problem := problem or self.records.load(info.uuid).conflict:
                 return problem
             # Before the lock, so that a hung volume does not block the other guests.
             if problem := self._volume_check.problem(self.hypervisor, info):
@@ -927,7 +928,9 @@ class LocalHost:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
                 if (guest, volumes_then) != (info, self._volumes(info)) or self._now() - checked > CHECK_VALIDITY:
                     checked = self._now()
-                    if problem := admission.prepare(info, sparse, self.hypervisor, self.records, readiness, self.name):
+                    if problem := admission.prepare(
+                        info, sparse, self.hypervisor, self.records, readiness, self.name, memory=memory
+                    ):
                         return problem
                 self._prepared[info.uuid] = checked, info, self._volumes(info)
         except CheckpointdError as error:
@@ -948,8 +951,7 @@ class LocalHost:
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
-        info = _as_remote(spec.info.for_boot() if spec.mirrors_only else spec.info)
-        readiness = self._readiness(other_cpus)
+        info, readiness = _as_remote(spec.info), self._readiness(other_cpus)
         problem = self._check_vacant(info, owner) or self.records.load(info.uuid).conflict
         problems = self._check_uplinks(info), problem or self._volume_check.problem(self.hypervisor, info)
         results = [refused("peer", each.code, each.message, each.hint, RefusedError) for each in problems if each]
@@ -959,7 +961,14 @@ class LocalHost:
             source = None  # a session has compared the copies, and writes to this one
         with self._preparing:
             return results + admission.try_out(
-                info, sparse, self.hypervisor, self.records, readiness, self.name, source=source
+                info,
+                sparse,
+                self.hypervisor,
+                self.records,
+                readiness,
+                self.name,
+                source=source,
+                memory=not spec.mirrors_only,
             )
 
     def _volumes(self, info: DomainInfo) -> Hashable:

@@ -139,8 +139,8 @@ def test_mode_disks_changes_only_the_disk_and_the_pv_guest_boots_on_its_standby(
     a, b = cluster
     assert "Add --restart" in call(b, "protect web --mode disks")[1]
     b.run("protect", "web", "--restart", "--mode", "disks")
-    edited = set(a.config.read_text().splitlines()) - set(PV.splitlines())
-    assert sorted(line.split("=")[0].strip() for line in edited) == ['"format', "uuid"]  # the latter was there
+    old, new = (set(file.read_text().splitlines()) for file in (a.config.with_suffix(".cfg.orig"), a.config))
+    assert ["script=block-checkpointd" in line for line in new - old] == [True]
     assert (a.domid, domain_type(a), b.toolstack.domains()) == (2, "pv", {})
     value = a.write()
     a.power_off()
