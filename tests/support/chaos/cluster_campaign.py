@@ -129,12 +129,12 @@ class VolumeMonitor(Closing):
             thread.join()
 
 
-def protection(host: Host, guest: Guest) -> dict[str, Any]:
-    """Return the status of the guest's primary on a host; {} unless that protects the guest."""
+def protection(host: Host, guest: Guest, levels: tuple[str, ...] = ("protected",)) -> dict[str, Any]:
+    """Return the status of the guest's primary on a host; {} unless that keeps the guest at one of the `levels`."""
     for entry in host.entries("primary"):
         with suppress(CheckpointdError):
             status = send_command(entry, requests.Status()) if entry.id == guest.uuid else None
-            if status and status["state"] == "protected" and status["standby_ready"]:
+            if status and status["state"] in levels and status["standby_ready"]:
                 return dict(status)
     return {}
 

@@ -3,7 +3,7 @@
     python -m tests.support.chaos.slow_standby DIRECTORY --seed 1 --rounds 5
 
 runs it in new namespaces, and prints its result as JSON. The rounds are logged to stderr. `--conditions 8,5,0` runs a
-round with 8 Mbit/s, 5% of a core, and no delay of the disks.
+round with 8 Mbit/s, 5% of a core, and no delay of the disks. Each round has a new cluster.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import itertools
 import json
 import math
 import random
+import shutil
 import signal
 import sys
 import time
@@ -20,7 +21,7 @@ import traceback
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -30,13 +31,14 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from deploy.demos.kv import UdpTransport
 from tests.support.chaos.cluster import Faults, log_line
 from tests.support.chaos.cluster_campaign import protection
-from tests.support.harness.processes import send_signal
+from tests.support.harness.processes import becomes_true, send_signal
 from tests.support.oracles import volumes
 from tests.support.oracles.durability import Answer, DurabilityClient
+from tests.support.rigs import network
 from tests.support.rigs.cpu_limit import CpuLimit
 from tests.support.rigs.fork_server import forking
 from tests.support.rigs.machines import parse_in_box
-from tests.support.rigs.namespace_cluster import FIRST_PORT, HOSTS, Cluster, Guest
+from tests.support.rigs.namespace_cluster import FIRST_PORT, HOSTS, SETTLE_LIMIT, Cluster, Guest
 
 LIMIT = 5.0  # s; the default of --max-output-delay
 MBITS = (1, 3, 10, 30, 100, math.inf)  # of the link towards the standby
@@ -49,6 +51,7 @@ HOLD_TIME = 6.0  # s for which the guests that fit must be protected together; l
 DETECTION = 12.0  # s in which a primary without a replica notices the loss of its secondary: ten peer timeouts
 STALL = 0.05  # s; a longer wait for the reference guest is a stall of this machine
 POLL = 1.0  # s
+UP_TO_DATE = ("mirrored", "protected")
 PING_GAP = 0.02  # s; as in DurabilityClient
 # The assumptions about what fits, and how soon. Each leaves a margin for a busy machine.
 CORE_RATE = 100e6  # bytes/s that a secondary receives with one core
@@ -76,7 +79,7 @@ LOADS = {
     "writes to its disk": [Load(blocks=8, rate=1), Load(blocks=256, rate=1)],
 }
 ALL_LOADS = [load for loads in LOADS.values() for load in loads]
-HEADS = ["Mbit/s", "% of a core", "ms per request", "guests that fit", "protected", "after", "longest wait"]
+HEADS = ["Mbit/s", "% of a core", "ms per request", "guests that fit", "protected", "mirrored", "after", "longest wait"]
 
 
 class Conditions(NamedTuple):
@@ -101,6 +104,10 @@ class Conditions(NamedTuple):
             and load.blocks * load.rate * self.disk_delay_ms <= BUSY_DISK_MS
         )
 
+    def carries(self, load: Load) -> bool:
+        """Return whether such a share suffices for a guest's disk writes."""
+        return self.fits(load._replace(pages=0))
+
     @property
     def setup_time(self) -> float:
         """The s that the standby needs to start, and to accept all guests."""
@@ -108,14 +115,14 @@ class Conditions(NamedTuple):
 
     @property
     def sync_limit(self) -> float:
-        """The s in which all guests that fit must be protected after a loss of the standby."""
+        """The s in which all guests must reach the level that fits after a loss of the standby."""
         data = sum(max(load.pages + load.blocks, IDLE_PAGES) for load in ALL_LOADS) * PAGE_SIZE
         return BASE_TIME + self.setup_time + TRANSFERS * data / self.rate
 
 
-@dataclass(slots=True)
+@dataclass
 class Result:
-    counts: dict[str, dict[str, int]] = field(default_factory=dict)  # by line of the report
+    counts: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))  # by line of the report
     rows: list[list[str]] = field(default_factory=list)  # of its table
     violations: list[str] = field(default_factory=list)
 
@@ -160,11 +167,10 @@ def clock_time(unix_time: float) -> str:
 
 
 class Campaign:
-    """alpha runs all guests, and beta is their standby."""
+    """One round. alpha runs all guests, and beta is their standby."""
 
-    def __init__(self, cluster: Cluster, cpu: CpuLimit, stack: ExitStack) -> None:
-        self.counts: dict[str, Counter[str]] = defaultdict(Counter)
-        self.rows: list[list[str]] = []
+    def __init__(self, cluster: Cluster, cpu: CpuLimit, stack: ExitStack, result: Result) -> None:
+        self.counts, self.rows = result.counts, result.rows
         self._cluster, self._cpu, self._stack = cluster, cpu, stack
         self._owner, self._standby = cluster.hosts
         self.apply(Conditions())
@@ -206,6 +212,7 @@ class Campaign:
     def run_round(self, conditions: Conditions, resync: str) -> list[str]:
         """Return the violations."""
         began, fitting = time.time(), [guest for guest, load in self._loads.items() if conditions.fits(load)]
+        carried = [guest for guest, load in self._loads.items() if conditions.carries(load)]
         log_line(f"{conditions}; these fit: {' '.join(guest.name for guest in fitting)}")
         self.apply(conditions)
         time.sleep(SLOW_TIME)
@@ -219,41 +226,45 @@ class Campaign:
             self._standby.power_off()
             self._cluster.power_on(self._standby)
             self.apply(conditions)
-        protected, since = self._await_protection(fitting, lost, conditions)
-        after = f"{since - lost:.0f} s" if fitting else ""
+        protected, mirrored, since = self._await_protection(fitting, carried, lost, conditions)
+        after = f"{since - lost:.0f} s" if carried else ""
         violations = [f"{it.name} fits, and is not protected" for it in fitting if it not in protected]
-        violations += self._abandoned_syncs(fitting, began, lost)
+        violations += (f"{it.name} is not mirrored, and its disks fit" for it in set(carried) - protected - mirrored)
+        violations += self._abandoned_syncs(carried, began, lost)
         violations += (text for guest in protected for text in self._compare_volumes(guest))
         stalls = [(start, end) for start, end in waits(self._reference, began) if end - start > STALL]
         longest = {guest.name: longest_wait(waits(guest.client, began), stalls) for guest in self._loads}
         for name, (wait, start) in longest.items():
             if wait > LIMIT:
                 violations.append(f"the client of {name} has waited for {wait:.1f} s from {clock_time(start)}")
-        row = [str(len(fitting)), str(len(protected)), after, f"{max(longest.values())[0]:.1f} s"]
+        row = [str(len(fitting)), str(len(protected)), str(len(mirrored)), after, f"{max(longest.values())[0]:.1f} s"]
         self.rows.append([*(f"{each:g}".replace("inf", "any") for each in conditions), *row])
-        log_line(f"fit, protected, after, longest wait: {', '.join(row)}")
+        log_line(f"fit, protected, mirrored, after, longest wait: {', '.join(row)}")
         if violations:
             violations.append(self._owner.call("status").stdout)
-        return violations
+        return violations + self._fail_owner(carried)
 
     def _await_protection(
-        self, fitting: Sequence[Guest], lost: float, conditions: Conditions
-    ) -> tuple[set[Guest], float]:
-        """Wait until these guests are protected for HOLD_TIME. Return all protected ones, and when that has begun."""
-        since, protected = time.time(), set[Guest]()
+        self, fitting: Sequence[Guest], carried: Sequence[Guest], lost: float, conditions: Conditions
+    ) -> tuple[set[Guest], set[Guest], float]:
+        """Wait until the `fitting` guests are protected, and the `carried` ones at least mirrored, for HOLD_TIME.
+        Return all protected guests, all mirrored ones, and when that time has begun.
+        """
+        since, protected, mirrored = time.time(), set[Guest](), set[Guest]()
         end = lost + conditions.setup_time + LEAST_TIME
         while time.time() < max(since + HOLD_TIME, end) and since < lost + conditions.sync_limit:
             time.sleep(POLL)
-            protected = set(filter(self._is_protected, self._loads))
-            if not protected.issuperset(fitting):
+            levels = {guest: protection(self._owner, guest, UP_TO_DATE).get("state") for guest in self._loads}
+            mirrored, protected = ({it for it in levels if levels[it] == level} for level in UP_TO_DATE)
+            if not (protected.issuperset(fitting) and (protected | mirrored).issuperset(carried)):
                 since = time.time()
-        return protected, since
+        return protected, mirrored, since
 
-    def _abandoned_syncs(self, fitting: Sequence[Guest], began: float, lost: float) -> Iterator[str]:
+    def _abandoned_syncs(self, carried: Sequence[Guest], began: float, lost: float) -> Iterator[str]:
         """Find the syncs that have ended without protection, except by the loss of the standby at the time `lost`. One
-        of a guest that does not fit may end at --max-output-delay.
+        of a guest whose disk writes are not `carried` may end at --max-output-delay.
         """
-        names, changed = {guest.name for guest in fitting}, dict[str, float]()
+        names, changed = {guest.name for guest in carried}, dict[str, float]()
         for event in (each for each in history.read(self._owner.state_dir) if each.role == "primary"):
             since, changed[event.guest] = changed.get(event.guest, 0), event.time
             # This sync has begun with the secondary that was lost. The next one replies to heartbeats long before
@@ -261,11 +272,13 @@ class Campaign:
             was_killed = since < lost < event.time and event.code in ("peer-restarted", "ack-timeout")
             if event.time < began or lost <= event.time <= lost + DETECTION or was_killed:
                 continue
-            is_allowed = event.state == "protected" or (
+            is_allowed = event.state in UP_TO_DATE or (
                 event.guest not in names and event.code == "output-delay-exceeded"
             )
             if event.before == "protected":
                 self.counts["Protection ended without a failure"][event.code or event.state] += 1
+            elif event.before == "mirrored" and event.state != "protected":
+                self.counts["Mirroring ended without a failure"][event.code or event.state] += 1
             elif event.before == "syncing" and not is_allowed:
                 yield f"the sync of {event.guest} was abandoned at {clock_time(event.time)}: {event.reason}"
 
@@ -279,16 +292,26 @@ class Campaign:
     def _is_protected(self, guest: Guest) -> bool:
         return bool(protection(self._owner, guest))
 
-    def fail_owner(self) -> list[str]:
-        """Cut the owner's power under the last round's conditions. Return the violations of the whole run."""
+    def _fail_owner(self, carried: Sequence[Guest]) -> list[str]:
+        """Cut the owner's power under the round's conditions. The `carried` guests must serve on the standby without a
+        command. The others may need the owner's return. Return the violations, and those of the clients' whole run.
+        """
         cluster = self._cluster
+
+        def is_down(guest: Guest) -> bool:
+            return guest.client.answers[-1].host != self._standby.name
+
         log_line("the owner loses power")
         crashes = Faults(cluster, random.Random(), list).power_off([self._owner], cluster.guests[0])
         self.apply(Conditions())
+        becomes_true(lambda: not any(map(is_down, carried)), SETTLE_LIMIT)
+        violations = [f"{guest.name} does not serve on the standby" for guest in carried if is_down(guest)]
+        moved = {guest for guest in crashes if not is_down(guest)}
         cluster.power_on(self._owner)
-        violations = [*cluster.settle(), *cluster.violations()]
+        violations += [*cluster.settle(), *cluster.violations()]
         for guest, crash in crashes.items():
-            self.counts["At the owner's power failure"]["protected" if crash.is_protected else "unprotected"] += 1
+            outcome = "resumed" if cluster.boots(guest) == 1 else "booted" if guest in moved else "booted later"
+            self.counts["After the owner's power failure"][outcome] += 1
             self.counts["Checked"].update({"replies": guest.client.answered, "disk writes": guest.client.checker.saved})
             if cluster.boots(guest) > 1 + (not crash.is_protected):
                 violations.append(f"{guest.name} has booted, and lost its memory")
@@ -305,25 +328,31 @@ def draw(rng: random.Random) -> Iterator[Conditions]:
     return map(Conditions, values(MBITS), values(CPU_PERCENTS), values(DISK_DELAYS_MS))
 
 
-def run(directory: Path, seed: int, plan: Iterable[Conditions], seconds: float) -> Result:
-    """Run rounds until the end of `plan` or of `seconds`."""
-    deadline, result, rng = time.monotonic() + seconds, Result(), random.Random(seed)
-    with CpuLimit() as cpu, Cluster(directory, faulty_storage=HOSTS[1]) as cluster, ExitStack() as stack:
+def run_round(directory: Path, conditions: Conditions, resync: str, result: Result) -> list[str]:
+    """Run a round with a new cluster, in a new network namespace. Return the violations."""
+    directory.mkdir(parents=True)
+    with network.Host() as switch, switch.entered(), CpuLimit() as cpu, ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(directory, faulty_storage=HOSTS[1]))
         stack.callback(cpu.set, None)
-        campaign = Campaign(cluster, cpu, stack)
+        return Campaign(cluster, cpu, stack, result).run_round(conditions, resync)
+
+
+def run(directory: Path, seed: int, plan: Iterable[Conditions], seconds: float) -> Result:
+    """Run rounds until the end of `plan` or of `seconds`. Only the logs of those that fail are kept."""
+    deadline, result, rng = time.monotonic() + seconds, Result(), random.Random(seed)
+    for number, conditions in enumerate(plan, 1):
         try:
-            for conditions in plan:
-                violations = campaign.run_round(conditions, rng.choice(RESYNCS))
-                campaign.counts["Rounds"]["failed" if violations else "passed"] += 1
-                for text in violations:
-                    log_line(text)
-                    result.violations.append(f"{conditions}: {text}")
-                if time.monotonic() > deadline:
-                    break
-            result.violations += campaign.fail_owner()
-        except Exception:  # noqa: BLE001 - the counts are reported too
-            result.violations.append(traceback.format_exc())
-    result.counts, result.rows = {line: dict(each) for line, each in campaign.counts.items()}, campaign.rows
+            violations = run_round(directory / str(number), conditions, rng.choice(RESYNCS), result)
+        except Exception:  # noqa: BLE001 - the other rounds continue
+            violations = [traceback.format_exc()]
+        result.counts["Rounds"]["failed" if violations else "passed"] += 1
+        for text in violations:
+            log_line(text)
+            result.violations.append(f"{conditions}: {text}")
+        if not violations:
+            shutil.rmtree(directory / str(number))
+        if time.monotonic() > deadline:
+            break
     return result
 
 
@@ -339,7 +368,7 @@ def main() -> int:
     plan = itertools.islice(given or draw(random.Random(options.seed)), options.rounds or None)
     with forking():
         result = run(options.directory, options.seed, plan, 60 * options.minutes)
-    sys.stdout.write(json.dumps(asdict(result)) + "\n")
+    sys.stdout.write(json.dumps(vars(result)) + "\n")
     return 0
 
 
