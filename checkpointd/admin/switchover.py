@@ -164,7 +164,7 @@ def _unfit_primary(run_dir: Path, guest: str) -> DaemonEntry | None:
     """Return the guest's primary if it runs on this host, and reports that one of the host's resources has failed."""
     with suppress(DaemonError):  # the primary of another guest does not respond
         if (found := daemons.find(run_dir, PrimaryStatus, guest)) and found[1].fitness.fault:
-            return found[0]
+            return None if found[1].memory_problem else found[0]  # only the agents can move a guest by a reboot
     return None
 
 

@@ -161,7 +161,8 @@ class GuestSummary:
         if self.state is GuestState.BLOCKED:
             return bool(resyncing)
         code = self.detail.code if self.detail else None
-        if self.state is GuestState.MIRRORED and code in ("memory-sync", "sync-queued"):
+        retries = primary and primary.sync and not primary.memory_refusal  # `code` is still why the memory was given up
+        if self.state is GuestState.MIRRORED and (retries or code in ("memory-sync", "sync-queued")):
             return True
         if self.moving_to and code == "guest-stopping":  # a move by a reboot
             return True
@@ -357,7 +358,7 @@ def sync_progress(primary: PrimaryStatus) -> str:
     parts = []
     if (disks := primary.disks) and disks.bytes:
         parts.append(f"disks {disks.percent_in_sync}%")
-    if primary.ram_pages:
+    if primary.ram_pages and primary.mode != "disks":
         parts.append(f"memory {min(100, 100 * primary.copied_pages // primary.ram_pages)}%")
     if primary.throttle:
         parts.append(f"guest throttled by {format_share(primary.throttle.share)}")

@@ -191,6 +191,12 @@ class AgentMetrics(Metrics):
             ((_labels_of(guest), 1) for guest in guests),
         )
         yield _gauges(
+            "cluster_guest_disks_mode",
+            "1 if the guest's chosen level is `mirrored`, also while its memory is replicated for a switchover.",
+            ["domain", "uuid"],
+            (([guest.name, guest.uuid], guest.level is GuestState.MIRRORED) for guest in guests),
+        )
+        yield _gauges(
             "cluster_stopped_guest_copies",
             "Hosts that are up, and have a verified copy of the stopped guest's disks. Normally 2.",
             ["domain", "uuid"],

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.cluster.local.resource_manager import _Daemons
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, replacement
@@ -23,7 +24,7 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.summary import EtcdSummary, GuestSummary, summarize
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, summarize
 from checkpointd.daemon.states import GuestState, SecondaryState
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.units import SECOND
@@ -320,3 +321,12 @@ def test_command_keeps_waiting_only_while_the_memory_is_synced(problem: Problem,
 
 def test_shutdown_for_a_move_counts_as_progress() -> None:
     assert summary_of(REBOOTING, PV).is_progressing
+
+
+@pytest.mark.parametrize(("spec", "value"), [(DISKS_SPEC, 1.0), (REMUS_SPEC, 0.0)])
+def test_metrics_keep_the_chosen_level_during_a_switchover(spec: GuestSpec, value: float) -> None:
+    guests, metrics = (summary_of(spec, RAISED),), AgentMetrics()
+    summary = ClusterSummary(etcd=EtcdSummary(quorum=True), frozen=None, hosts=(), guests=guests, left={})
+    metrics.follow_cluster(lambda: summary, dict)
+    (sample,) = (line for line in metrics.text().split("\n") if line.startswith("checkpointd_cluster_guest_disks_mode"))
+    assert sample.endswith(f" {value}")
