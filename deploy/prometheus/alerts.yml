@@ -120,10 +120,11 @@ groups:
             or count by (domain, uuid) (group by (domain, uuid, host) (checkpointd:guest_report{state=~"mirrored|protected", host!=""})) > 1
           )
 
-      # The guests with --mode disks, according to the primary, or to the standby if the primary is not scraped.
+      # The guests with --mode disks, according to an agent, the primary, or the standby if the primary is not scraped.
       - record: checkpointd:guest_in_mode_disks
         expr: >-
-          group by (uuid) ((checkpointd_disks_mode_enabled{role="primary"} or on (uuid) checkpointd_disks_mode_enabled) == 1)
+          group by (uuid) ((checkpointd_cluster_guest_disks_mode == 1
+            or on (uuid) checkpointd_disks_mode_enabled{role="primary"} or on (uuid) checkpointd_disks_mode_enabled) == 1)
 
       # 0: no data, 1: hosts disagree, 2: blocked, 3: switching, 4: unknown, 5: unprotected, 6: syncing, 6.5: mirrored
       # below the chosen level, 7: protected, 7.5: mirrored in mode disks, 8: stopped. So a value below 7 is a fault.

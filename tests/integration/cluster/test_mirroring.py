@@ -76,7 +76,7 @@ def test_standby_boots_a_mirrored_guest_without_a_command(
         assert ("beta boots the guest" in beta.run("history", "web")) is bool(faults)
 
 
-def test_mode_changes_within_one_session_and_a_drain_stays_live(directory: Path) -> None:
+def test_mode_changes_in_one_session_and_a_drill_and_a_live_drain_follow(directory: Path) -> None:
     with ClusterRig(directory, members=1) as rig, closing(mirror(rig.hosts["alpha"])) as transport:
         beta = rig.hosts["beta"]
         write_keys(transport)
@@ -84,6 +84,8 @@ def test_mode_changes_within_one_session_and_a_drain_stays_live(directory: Path)
         assert "web is protected by beta." in beta.run("protect", "web", "--mode", "remus")
         assert "web is mirrored by beta." in beta.run("protect", "web", "--mode", "disks")
         assert beta.status("secondary")["domains"][0]["session"] == before["session"]
+
+        assert "has passed" in rig.hosts["gamma"].run("drill", "web", "--buffer", "8MiB")
 
         output = beta.run("drain", "alpha")
         assert ("web is mirrored by gamma." in output, "cannot move live" in output) == (True, False), output

@@ -79,3 +79,12 @@ def test_missing_bridge_is_refused(local: LocalHost, monkeypatch: pytest.MonkeyP
     assert refusal(local) is None
     monkeypatch.setattr(local.hypervisor, "attachments", lambda _: (Bridged("no-such-bridge"),))
     assert "no-such-bridge" in str(local.prepare_standby(GuestSpec(info=INFO), A))
+
+
+@pytest.mark.parametrize(("options", "memory"), [({}, True), ({"mode": "disks"}, False)])
+def test_standby_in_mode_disks_is_only_checked_for_a_boot(
+    local: LocalHost, monkeypatch: pytest.MonkeyPatch, options: dict[str, str], *, memory: bool
+) -> None:
+    monkeypatch.setattr(admission, "prepare", prepare := Mock(return_value=None))
+    assert local.prepare_standby(GuestSpec(info=INFO, options=options), A) is None
+    assert prepare.call_args.kwargs == {"memory": memory}
