@@ -161,7 +161,7 @@ class GuestSummary:
         if self.state is GuestState.BLOCKED:
             return bool(resyncing)
         code = self.detail.code if self.detail else None
-        retries = primary and primary.sync and not primary.memory_refusal  # `code` is still why the memory was given up
+        retries = primary and primary.sync and not primary.memory_refusal  # `code` is still the last attempt's failure
         if self.state is GuestState.MIRRORED and (retries or code in ("memory-sync", "sync-queued")):
             return True
         if self.moving_to and code == "guest-stopping":  # a move by a reboot

@@ -307,7 +307,7 @@ class Operations(Procedure):
                 )
 
     def _require_release(self, survey: Survey, options: Options) -> None:
-        """Raise UnsupportedGuestError if a host's release lacks the --mode in `options`. The guest may run there."""
+        """Raise UnsupportedGuestError if a host, which may later run the guest, has no such --mode."""
         outdated = sorted(host.name for host in survey.hosts_up if not survey.reports[host.id].mirrors)
         if options.get("mode") == "disks" and outdated:
             raise UnsupportedGuestError(

@@ -174,8 +174,8 @@ class _Daemons:
         here needs the rest of its memory for its sync or its boot.
         """
         waiting = (each for each in self.replicas.values() if each.state in (SecondaryState.SYNCING, *CLAIMABLE))
-        lacking = (each for each in waiting if each.copy_to_promote in (None, "disks"))
-        return sum(self.retained.values()) - sum(max(0, each.reserved_bytes - each.replica_bytes) for each in lacking)
+        mirrored = (each for each in waiting if each.copy_to_promote in (None, "disks"))
+        return sum(self.retained.values()) - sum(max(0, each.reserved_bytes - each.replica_bytes) for each in mirrored)
 
     def learner(self, uuid: str) -> LearnerStatus | None:
         status = self.primaries.get(uuid)

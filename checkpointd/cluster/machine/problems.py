@@ -200,7 +200,7 @@ def target_unavailable(host: str) -> Problem:
     return Problem("target-unavailable", f"{host} is down, unfit, too slow, drained or not in the cluster.")
 
 
-CPU_DIFFERS: Final = Problem("cpu-features-missing", "The other host's CPU lacks features that the guest uses.")
+CPU_DIFFERS: Final = Problem("cpu-features-missing", "The guest uses CPU features that the other host does not have.")
 CHANGE_AFTER_MOVE: Final = Problem(
     "change-failed", "The guest has left the host that has the disks of its new definition.", "Repeat the command."
 )

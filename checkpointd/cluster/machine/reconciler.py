@@ -1176,7 +1176,7 @@ class _GuestStep:
         if engine.state is EngineState.PROTECTED:
             return a.StartSwitchover(self.uuid, renews_device_model=renews, urgent=self.is_shutting_down)
         reboots = lifecycle.reboot_reason(self.spec, engine, self.view.peers[standby.id]) is not None
-        # Nobody was told of this reboot, but the guest would otherwise go down with the host.
+        # No command has named this reboot, but the guest would otherwise go down with the host.
         reboots |= self.is_shutting_down and self._cannot_replicate_memory()
         return self._write_spec(replace(self.spec, shutdown=Shutdown.RESTART, move_to=standby.id)) if reboots else None
 

@@ -60,7 +60,7 @@ def standby_fault(
             return problem
     if wants_memory and engine.memory_refusal:
         return engine.memory_refusal
-    # The guest's own load may be the cause, so a working mirror is given up for this as rarely as for late acks.
+    # The guest's own load may be the cause, so a working mirror is replaced for this as rarely as for late acks.
     cannot_keep_up = wants_memory and engine.backs_off and engine.state is EngineState.MIRRORED
     return STANDBY_SLOW if engine.standby_slow or cannot_keep_up else None
 

@@ -59,7 +59,7 @@ MIRRORED = EngineReport(state=EngineState.MIRRORED, term=5, guest_state=GuestSta
 AT_LEVEL = replace(MIRRORED, mode="disks", options=DISKS)
 RAISED = replace(MIRRORED, options={"mode": "remus"})
 MIRROR = ReplicaReport(state=ReplicaState.STANDBY, term=5, guest_state=GuestState.MIRRORED, fitness=FIT)
-NO_CPU = Problem("cpu-features-missing", "The secondary lacks a CPU feature.")
+NO_CPU = Problem("cpu-features-missing", "A CPU feature is missing.")
 PV = replace(AT_LEVEL, memory_problem=Problem("unknown-guest-type", "It is a PV guest."))
 REBOOTING = replace(DISKS_SPEC, shutdown=Shutdown.RESTART, move_to=B.id)
 
