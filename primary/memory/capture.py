@@ -260,7 +260,8 @@ class MemoryCapture:
         """Unmap the guest, and free the memory of the arenas and the delta cache until they are used again. No part in
         flight may have pages. Raises HypervisorError.
         """
-        for buffer in (*self.arenas, *filter(None, [self._cache])):
+        buffers: list[native.Arena | native.PageCache | None] = [*self.arenas, self._cache]
+        for buffer in filter(None, buffers):
             pages = buffer.capacity
             buffer.resize(1)
             buffer.resize(pages)
