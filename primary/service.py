@@ -663,7 +663,7 @@ class PrimaryService:
                 self._checkpointer.start_disk_sync(ack.disks if (ack := self._peer.hello_ack) else None)
             case e.StartMemorySync(peer_empty):
                 self._checkpointer.start_memory_sync(peer_empty=peer_empty)
-            case e.EndMemorySync(reconnect, for_good):
+            case e.EndMemorySync(reconnect=reconnect, for_good=for_good):
                 self._digest_fetcher.discard()
                 if reconnect:
                     self._sender.discard()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import IntEnum
 from operator import attrgetter, gt
 from typing import Final, Protocol, TypeAlias
@@ -431,7 +431,7 @@ class PartEnd:
     frames: int  # how many frames the part has before PART_END
     final: bool  # this part ends the epoch
     nbytes: int  # total payload of those frames; a compressed one counts with its uncompressed length
-    # Only in a session with disk epochs:
+    _: KW_ONLY  # only in a session with disk epochs:
     stripped: bool = False  # the part has lost its memory, which was in the frames from `frames` on
     trial: bool = False  # output does not wait for this disk epoch, so the guest must not be booted from it
 
@@ -451,7 +451,7 @@ class PartEnd:
             raise FrameError("frames", f"is {frames}, but PART_END has sequence {header.sequence}")
         if nbytes > frames * BULK_PAYLOAD_MAX:
             raise FrameError("nbytes", f"is {nbytes}, more than {frames} frames can hold")
-        return cls(frames, bool(flags & FLAG), nbytes, bool(flags & _STRIPPED), bool(flags & _TRIAL))
+        return cls(frames, bool(flags & FLAG), nbytes, stripped=bool(flags & _STRIPPED), trial=bool(flags & _TRIAL))
 
 
 @dataclass(frozen=True, slots=True)

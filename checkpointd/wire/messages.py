@@ -482,6 +482,7 @@ class HelloAck:
     secondary: HostIdentity
     disks: SyncedDisks | None = None  # None: the guest has none
     peer_timeout_ns: Count = 0  # the secondary's --peer-timeout, which limits the primary's --heartbeat; 0: not known
+    _: KW_ONLY
     mirrors: bool = False  # as in the Hello
     has_memory: bool = True  # `replica_epoch` is a checkpoint, and not a disk epoch
 

@@ -507,7 +507,7 @@ class StartMemorySync:
     peer_empty: bool = False  # as in StartFullSync
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EndMemorySync:
     """Stop fetching digests. The dirty pages no longer matter, because the next attempt starts with all pages."""
 

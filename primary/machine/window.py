@@ -7,7 +7,8 @@ CPU, the content of the pages, the guest's share of the link, and the secondary.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import KW_ONLY, dataclass
+from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.config import BASE_INTERVAL
 from checkpointd.daemon.status import Bottleneck
@@ -50,8 +51,10 @@ WHOLE_TRANSFER_NS: Final = 1_000_000_000
 RISKED_BYTES: Final = 128 << 20  # what 1 Gb/s carry in about that time; enough for the working set of `xz -6`
 
 
-class Part(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Part:
     nbytes: int
+    _: KW_ONLY
     is_uncached: bool  # most of its pages were not in the delta cache
     is_full: bool  # it has about `mirrored_part_bytes`, so it counts for the speed however small that is
     in_slow_start: bool  # unless it is also fast, because its time may then be mostly fixed cost
@@ -156,7 +159,7 @@ class Window:
             self._started, self.blocked_ns = now, 0
         is_full = is_mirrored and 2 * nbytes >= self.mirrored_part_bytes
         in_slow_start = is_full and self.mirrored_part_bytes >= SLOW_START_FACTOR * self._largest
-        self.parts.append(Part(nbytes, is_uncached, is_full, in_slow_start))
+        self.parts.append(Part(nbytes, is_uncached=is_uncached, is_full=is_full, in_slow_start=in_slow_start))
 
     def discard(self) -> None:
         """Record that the parts in flight are discarded with their session. The next one measures the rate again."""
@@ -179,22 +182,23 @@ class Window:
         `delivered`: the time at which the part arrived at the secondary. `in_sync`: it belongs to a sync, where even a
         small part counts for the speed if it was slow.
         """
-        nbytes, is_uncached, is_full, in_slow_start = self.parts.popleft()
+        part = self.parts.popleft()
+        nbytes = part.nbytes
         elapsed_ns, self._started = now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
         self._largest = max(self._largest, nbytes)
-        is_large = is_full or nbytes >= MIN_PART_BYTES
+        is_large = part.is_full or nbytes >= MIN_PART_BYTES
         is_slow = in_sync and is_large and elapsed_ns - self.round_trip_ns >= SLOW_SAMPLE_NS
-        if nbytes < MIN_PART_BYTES // 2 and not is_full:
+        if nbytes < MIN_PART_BYTES // 2 and not part.is_full:
             self._fixed_ns = max(elapsed_ns - blocked_ns, 0)
-        if is_slow or (is_full and not in_slow_start) or nbytes >= min(MIN_SAMPLE_BYTES, self.nbytes // 2):
+        if is_slow or (part.is_full and not part.in_slow_start) or nbytes >= min(MIN_SAMPLE_BYTES, self.nbytes // 2):
             # During a capture, the link may have been busy or idle. Any rate between these two cases is possible.
             longest_ns = max(elapsed_ns - self.round_trip_ns, 1)
             sample = min(max(self.ns_per_byte, (longest_ns - blocked_ns) / nbytes), longest_ns / nbytes)
             # A mean of times, not of rates: a slow part shrinks the window at once, and a fast one at most doubles it.
             self.ns_per_byte = (self.ns_per_byte + sample) / 2 if self._is_measured else sample
             self._is_measured = True
-            if is_uncached:
+            if part.is_uncached:
                 self._whole_ns_per_byte = (self._whole_ns_per_byte + sample) / 2
             self.bottleneck = (
                 Bottleneck.SECONDARY

@@ -55,7 +55,7 @@ class Transmission:
         self.is_flagged = send.ranges is not None  # its messages request a BULK_ACK
         self.is_complete = send.ranges is None  # no frame of the part is skipped
         self._session, self._frames, self._digests = session, frames, digests
-        self._end = PartEnd(len(frames), send.final, self.nbytes, send.stripped, send.trial).pack()
+        self._end = PartEnd(len(frames), send.final, self.nbytes, stripped=send.stripped, trial=send.trial).pack()
         self._left = deque(range(len(frames)))  # sequence numbers
         if send.ranges is not None:
             self._left = deque(n for n in self._left if any(first <= n <= last for first, last in send.ranges))

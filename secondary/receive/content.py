@@ -177,6 +177,7 @@ class Part:
     memory: Reservation  # released by EpochReceiver, once
     content: dict[Section[Any], Any] = field(default_factory=dict)
     end: PartEnd = PartEnd(0, False, 0)  # noqa: RUF009 - frozen
+    _: KW_ONLY
     has_memory: bool = True  # its pages are applied, and a final part is a checkpoint; set by the admission
     _keeps_pages: bool | None = field(default=None, init=False)  # None: before keep_pages() or drop_pages()
     _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)  # for that field

@@ -442,7 +442,7 @@ class Engine(Process):
                 self._base, self._starts_sync = EMPTY if peer_empty else None, True
                 self._first_pass = host.world.used_pages if peer_empty else 0
                 domain.dirty_log.mark(self._first_pass, self.loop.now)
-            case e.EndMemorySync(reconnect):
+            case e.EndMemorySync(reconnect=reconnect):
                 self._digests_request = None
                 if reconnect:
                     self._sending = None
