@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.simulation import bugs
 from tests.support.simulation.event_loop import ViolationError
-from tests.support.simulation.promise import check_round, play_round
+from tests.support.simulation.promise import DISKS_EVERY, check_round, play_round
 from tests.support.simulation.schedules import MODES
 
 
@@ -20,7 +20,13 @@ def run_rounds(mode: str, count: int) -> Counter[str]:
 @pytest.mark.representative
 @pytest.mark.parametrize("mode", MODES)
 def test_partial_failures_keep_the_promise(mode: str) -> None:
-    assert run_rounds(mode, 15).keys() >= {"protected", "mirrored", "not protected", "yields"}
+    assert run_rounds(mode, 15).keys() >= {"protected", "not protected", "yields"}
+
+
+@pytest.mark.parametrize("victim", ["owner", "standby"])
+@pytest.mark.parametrize("mode", MODES)
+def test_mirrored_guest_survives_the_loss_of_either_host(mode: str, victim: str) -> None:
+    assert play_round(mode, DISKS_EVERY - 1, victim, "wait 1")[1] == {"mirrored": 1}
 
 
 @pytest.mark.slow
