@@ -27,7 +27,7 @@ from checkpointd.cluster.reports import (
 from checkpointd.cluster.zones import shared_zone_problem, zone_quorum_problem
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import Verdict, combined_verdict, worst
-from checkpointd.daemon.states import GuestState, PrimaryState
+from checkpointd.daemon.states import GUEST_STATES, GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import format_share
 from checkpointd.ha.containment import is_ahead
@@ -197,7 +197,7 @@ class GuestSummary:
         """Whether a switchover may begin: the guest is mirrored or protected, or lacks only a spare quorum, or has a
         fault on its owner that the move would resolve, such as a changed volume path.
         """
-        if (primary := self.primary) and primary.state in UP_TO_DATE and not primary.fitness.ok:
+        if (primary := self.primary) and GUEST_STATES[primary.state] in _LEVELS and not primary.fitness.ok:
             return not primary.peer_fitness.failure  # the secondary checks the rest
         if self.state in _LEVELS or self.needs_only_spare_quorum:  # a switchover stops no etcd member
             return True
