@@ -23,7 +23,7 @@ from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.event_loop import ViolationError
 from tests.support.simulation.schedules import apply_all
 
-WITHOUT_DISK_EPOCHS = "protocol a 17"  # so that a lack of memory costs the whole replica
+WITHOUT_DISK_EPOCHS = "protocol a 17"  # so that a standby without memory loses the whole replica
 
 
 @pytest.fixture

@@ -74,7 +74,7 @@ def test_mirrored_guest_that_cannot_serve_boots_on_its_standby(mode: str, fault:
 
 
 def test_switchover_of_a_busy_mirrored_guest_is_not_refused_for_a_slow_first_ack() -> None:
-    """The first part of a sync is so small that its ack says nothing about the speed of the link."""
+    """The first part of a sync is so small that its ack does not show the speed of the link."""
     for seed in range(4):
         world = MODES["pair"].create(seed, "mode disks")
         apply_all(world, "load busy; wait 1; mode remus; until a: protected by b; wait 1; mode disks; wait 1")

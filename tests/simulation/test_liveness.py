@@ -655,7 +655,7 @@ def test_guest_does_not_boot_unknown_to_a_standby_that_has_its_last_writes() -> 
 
 
 def test_guest_reboots_without_quorum_once_its_standby_is_outdated() -> None:
-    world = Cluster(setup="protocol a 17")  # so that a lack of memory costs the whole replica
+    world = Cluster(setup="protocol a 17")  # so that a standby without memory loses the whole replica
     apply_all(world, "quorum lost; memory b full; wait 3; power-off b; guest a reboot; wait 3")
     assert world.serving(1)
 

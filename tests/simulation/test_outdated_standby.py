@@ -33,7 +33,7 @@ LOSSES_OF_THE_REPLICA = (
 
 
 def pair_for(commands: str) -> Pair:
-    """Return a new pair. A lack of memory costs the whole replica only in a session without disk epochs."""
+    """Return a new pair. A standby without memory loses the whole replica only in a session without disk epochs."""
     return Pair(setup="protocol b 17" if "memory b full" in commands else "")
 
 

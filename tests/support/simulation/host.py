@@ -127,7 +127,7 @@ class Host(ABC):
         self.start_fails = False
         self.memory_full = False  # a replica can neither be created nor grow
         self.fails_audit = self.damages_replica = False  # once: at the next commit of a checkpoint, or the next check
-        self.fails_commit = False  # once, so that the replica's disk lacks the writes of an epoch
+        self.fails_commit = False  # once, so that the writes of an epoch are missing on the replica's disk
         self.domain_takes = DOMAIN_TAKES
         self.probe_interval = 0.0  # s
         self._probed = 0, Fitness()  # when, and with which result

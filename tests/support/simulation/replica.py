@@ -175,7 +175,7 @@ class Memory:
             image.version = pages.version
         else:
             image.buffered = pages.version
-        require(image.is_complete or not part.final, f"corrupt memory: the checkpoint on {self._host} lacks pages")
+        require(image.is_complete or not part.final, f"corrupt memory: the checkpoint on {self._host} is incomplete")
         return True
 
     def commit_checkpoint(self, data: Data) -> bool:

@@ -86,7 +86,7 @@ class Secondary(Process):
         self._admitted: Data | None = None  # the disk with the writes of all admitted parts
         self._committed: Data | None = None  # the same for the last commit. It is on stable storage only after a sync
         self._epoch = EpochId(0, 0)  # of `_committed`
-        self._lacks_writes = False  # a commit has failed since the disks were opened
+        self._commit_failed = False  # a commit has failed since the disks were opened
         self._session = 0  # on the replica thread
         self._boot_failure: Problem | None = None
         self._journal_waits_ns: int | None = None  # since when a sync has waited for hung storage
@@ -436,7 +436,7 @@ class Secondary(Process):
 
     def _commit(self, part: Epoch, *, is_checkpoint: bool) -> Iterator[float]:
         if self.host.fails_commit:
-            self.host.fails_commit, self._lacks_writes = False, True
+            self.host.fails_commit, self._commit_failed = False, True
             self.handle(ev.CommitFailed(part.number, "The volume cannot be written."))
             return
         is_sound = not is_checkpoint or self.memory.commit_checkpoint(part.data)
@@ -463,7 +463,7 @@ class Secondary(Process):
 
     def _close_disks(self) -> None:
         self._committed = self._admitted = None
-        self.has_volume_open = self._lacks_writes = False
+        self.has_volume_open = self._commit_failed = False
         self._record_end()
 
     def _record_end(self) -> None:
@@ -496,7 +496,7 @@ class Secondary(Process):
 
     def sync_disks(self) -> None:
         if self._committed is not None and self.has_volume_open and self.host.disk != self._committed:
-            self.host.disk, self.host.journal_epoch = None if self._lacks_writes else self._committed, self._epoch
+            self.host.disk, self.host.journal_epoch = None if self._commit_failed else self._committed, self._epoch
 
     def _promote(self, term: int, *, has_memory: bool) -> Iterator[float]:
         yield from self.memory.wait()
