@@ -797,6 +797,8 @@ class PrimaryMachine:
             memory.refused(report.problem, self._now)
             self._give_up_memory(memory, report.problem)
         elif memory.step is MemoryStep.REQUESTED:
+            if memory.refusal and self.state is PrimaryState.MIRRORED:
+                self.reason = problems.MEMORY_SYNC
             memory.accepted(has_image=report.has_image)
             self._emit(e.StartMemorySync(peer_empty=not report.has_image))
             self._logs_memory = True

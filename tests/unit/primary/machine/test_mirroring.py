@@ -175,7 +175,9 @@ def test_refused_memory_is_requested_again_at_growing_intervals() -> None:
     assert [round((b - a) / FIRST_RETRY_NS) for a, b in pairwise(times)] == [0, 1, 2]
     assert len(of_kind(e.Alarm, session.steps)) == 1
     assert session.machine.memory_refusal == NO_ROOM
-    assert session.protect().machine.memory_refusal is None
+    session.results[e.Precopy] = e.Staged(0, 0, left=1 << 23, first_pass=True)
+    session.feed(e.MemoryReported(session.attempt))
+    assert (session.machine.memory_refusal, reason_code(session.machine)) == (None, "memory-sync")
 
 
 def test_report_on_an_earlier_attempt_is_ignored() -> None:
