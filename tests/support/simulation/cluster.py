@@ -44,6 +44,8 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
+from checkpointd.wire import messages as m
+from checkpointd.wire.server import Peer
 from tests.support.simulation import primary, secondary, site
 from tests.support.simulation.agent import TIMEOUT, Agent
 from tests.support.simulation.etcd import Etcd
@@ -52,6 +54,7 @@ from tests.support.simulation.event_loop import LATENCY, SECOND, Process, requir
 from tests.support.simulation.host import FAULT, UUID, Domain, Host
 from tests.support.simulation.learner import LearnerSender
 from tests.support.simulation.oracles import Data
+from tests.support.simulation.replica import Epoch
 from tests.support.simulation.world import STABLE, World
 
 LATE_WRITES = 17.0  # s until a shutdown is recorded in etcd, after the longest delay that a schedule injects
@@ -531,6 +534,14 @@ class ClusterSecondary(secondary.Secondary):
     """Adds the agent's commands."""
 
     host: ClusterHost
+
+    def receive(self, peer: Peer, session: int, term: int, message: m.Message | Epoch) -> None:
+        """Complete the volume of a guest that counts as one without disks. A real one has no last writes to miss."""
+        world, engine = self.host.world, self.host.world.host(peer.address).engine
+        has_ended = message == m.End(EndReason.POWEROFF) and not world.has_disks and self.acked is not None
+        if has_ended and engine and engine.term == term:
+            self._admitted, message = engine.domain.memory, m.End(EndReason.POWEROFF, disks=True)
+        super().receive(peer, session, term, message)
 
     def report(self) -> ReplicaReport | None:
         if self.is_frozen:
