@@ -20,7 +20,7 @@ def unfit_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its primary has handed over at the second query."""
     fitness = Fitness(state_directory=Evidence.of(Problem("state-directory-full", "It is full.", "Free space.")))
     states = [Mock(state=PrimaryState.PROTECTED), Mock(state=PrimaryState.HANDED_OVER)]
-    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(), Mock(fitness=fitness)))
+    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(), Mock(fitness=fitness, memory_problem=None)))
     monkeypatch.setattr(switchover, "_cluster_of", Mock())
     monkeypatch.setattr(switchover, "Handover", lambda _: Mock(status=Mock(side_effect=states)))
     monkeypatch.delattr(switchover, "ClusterClient")

@@ -66,7 +66,7 @@ def running(text: str = WEB, change: Callable[[Any], object] = id) -> DomainInfo
 
 
 def plan(guest: DomainInfo, named: Path | str = "", *, restarts: bool = True, virtio: bool = False) -> Conversion:
-    def redefine(old: DomainInfo, edit: Edit) -> Definition:
+    def redefine(old: DomainInfo, edit: Edit, *, memory: bool) -> Definition:
         return Definition(replace(old, config={"xl": config_file.parse(edit.xl_config or "", UUID)}), ())
 
     return restart.plan(Mock(redefine=redefine), guest, [], ALLOWED, restart=restarts, virtio=virtio, named=str(named))
