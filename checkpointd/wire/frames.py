@@ -36,6 +36,7 @@ U64_MAX: Final = (1 << 64) - 1
 
 _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
+DISKS_ONLY: Final = 2  # a further flag in the header of ACK
 _STRIPPED: Final = 2  # further flags in the payload of PART_END
 _TRIAL: Final = 4
 _OUTPUT_ACK: Final = struct.Struct("<QQ")
@@ -189,9 +190,9 @@ _KINDS: Final = {kind.value: kind for kind in Kind}
 _IN_PART = "flags epoch part sequence digest"
 
 
-def _shape(uses: str = "", *, low: int = 0, high: int = 0, unit: int = 1, offset: int = 0) -> _Shape:
+def _shape(uses: str = "", *, low: int = 0, high: int = 0, unit: int = 1, offset: int = 0, flags: int = FLAG) -> _Shape:
     used = ["session", "term", *uses.split()]
-    limits = tuple(limit if name in used else 0 for name, limit in _LIMITS.items())
+    limits = tuple(limit if name in used else 0 for name, limit in (_LIMITS | {"flags": flags}).items())
     return _Shape(limits, "digest" in used, low, high, unit, offset)
 
 
@@ -220,7 +221,7 @@ _SHAPES: Final = {
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
     Kind.HEARTBEAT_ACK: _shape("epoch flags", low=56, high=CONTROL_PAYLOAD_MAX),
-    Kind.ACK: _shape("epoch part flags"),
+    Kind.ACK: _shape("epoch part flags", flags=FLAG | DISKS_ONLY),
     Kind.MISSING: _json("epoch part"),
     Kind.RESYNC_REQUEST: _json(),
     Kind.INVALIDATED: _shape(),

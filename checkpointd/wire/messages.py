@@ -49,6 +49,7 @@ from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Evidence, Fault
 from checkpointd.util.problem import Problem
 from checkpointd.wire import versions
 from checkpointd.wire.frames import (
+    DISKS_ONLY,
     FLAG,
     REGIONS_MAX,
     U32_MAX,
@@ -535,6 +536,16 @@ class Ack:
     epoch: int
     part: int
     final: bool  # this was the epoch's last part, so the epoch is acknowledged and its commit can no longer fail
+    _: KW_ONLY
+    disks_only: bool = False  # that epoch is committed as a disk epoch, even if it was sent as a checkpoint
+
+    @classmethod
+    def of(cls, header: Header) -> Ack:
+        return cls(header.epoch, header.part, bool(header.flags & FLAG), disks_only=bool(header.flags & DISKS_ONLY))
+
+    @property
+    def flags(self) -> int:
+        return FLAG * self.final | DISKS_ONLY * self.disks_only
 
 
 @serializable
@@ -696,6 +707,7 @@ class MemoryReport:
     attempt: Positive
     has_image: bool = False  # as in HelloAck
     problem: _Problem | None = None  # why the attempt has ended; the secondary then commits only the disk writes
+    untried: bool = False  # the secondary has only checked its capacity, so a further attempt costs it nothing
 
 
 class FenceStatus(StrEnum):
@@ -837,7 +849,7 @@ _HEADER_FIELDS: Final = {
     kind: [each.name for each in fields(cls) if each.name in ("session", "term", "epoch", "part")]
     for kind, cls in _CLASSES.items()
 }
-_FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.END: "disks", Kind.ACK: "final"}
+_FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.END: "disks"}
 
 _HEARTBEAT: Final = struct.Struct("<QQQHBBI")
 _HEARTBEAT_ACK: Final = struct.Struct("<QQQQqQBBHI")
@@ -856,6 +868,8 @@ def encode(message: Message, *, session: int, term: int, version: int | None = N
         raise FrameError(kind.name, "does not match the session and term of its header")
     if kind in _FLAG_FIELDS:
         in_header["flags"] = FLAG * getattr(message, _FLAG_FIELDS[kind])
+    elif isinstance(message, Ack):
+        in_header["flags"] = message.flags
     elif isinstance(message, HeartbeatAck) and message.committed_epoch is not None:
         in_header |= {"epoch": message.committed_epoch, "flags": FLAG}
     try:
@@ -949,7 +963,7 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
                 write_window=window or None,
             )
         case Kind.ACK:  # not by the slower codec, because output waits for it
-            return Ack(header.epoch, header.part, bool(header.flags))
+            return Ack.of(header)
         case Kind.REGIONS_REQUEST:
             number, disk, count, first = _REGIONS_REQUEST.unpack(payload)
             if not 1 <= count <= REGIONS_MAX:

@@ -19,7 +19,6 @@ from checkpointd.util.wake import Wake
 from checkpointd.wire import versions
 from checkpointd.wire.compression import check_expansion
 from checkpointd.wire.frames import (
-    FLAG,
     HEADER_BYTES,
     BulkFrames,
     BytesLike,
@@ -178,7 +177,7 @@ class ReplicationServer:
 
     def send_ack(self, peer: Peer, ack: Ack, *, session: int, term: int) -> None:
         """Send the ack of a part on `peer`, a bulk connection. If its send queue is full, the server retries later."""
-        self._confirm(peer, Header(Kind.ACK, session, term, ack.epoch, ack.part, flags=FLAG * ack.final))
+        self._confirm(peer, Header(Kind.ACK, session, term, ack.epoch, ack.part, flags=ack.flags))
 
     @property
     def denied(self) -> int:

@@ -114,6 +114,7 @@ class MemoryReported:
     attempt: int
     has_image: bool = False  # as in HelloAcked
     problem: Problem | None = None
+    untried: bool = False  # as in MEMORY_REPORT
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +257,8 @@ class Acked:
 
     epoch: int
     part: int
+    _: KW_ONLY
+    disks_only: bool = False  # as in the ACK
 
 
 @dataclass(frozen=True, slots=True)

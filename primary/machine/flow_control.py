@@ -117,6 +117,11 @@ class FlowControl:
         return self._suspended_ns is not None
 
     @property
+    def backlog_writes(self) -> int:
+        """The bytes of disk writes that are not yet captured, as of the last count. See Window.weighted()."""
+        return self._writes
+
+    @property
     def is_full(self) -> bool:
         """Whether the guest's uncaptured writes (the backlog) are so many that it must be checkpointed or throttled.
 

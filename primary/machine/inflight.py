@@ -131,12 +131,15 @@ class InFlightParts:
             found.delivered_ns = now
         return True
 
-    def acked(self, epoch: int, part: int, now: int) -> InFlightPart | None:
+    def acked(self, epoch: int, part: int, now: int, *, disks_only: bool) -> InFlightPart | None:
         """Remove and return the oldest part in flight, and free its arena, if the ack of `part` of `epoch` covers it.
 
         Repeat the call until it returns None, because an ack also covers the preceding part, whose ack may be lost.
+
+        An ack that is `disks_only` does not cover a checkpoint. The report of the cause follows, and strips that part.
         """
-        if self._sent(epoch, part) is None:
+        found = self._sent(epoch, part)
+        if found is None or (disks_only and found.has_memory):
             return None
         head = self._queue.popleft()
         self._free.append(head.arena)

@@ -387,7 +387,7 @@ class PrimaryMachine:
             case e.DiskEpochStaged():
                 self._on_disk_epoch_staged(event)
             case e.Acked(epoch, part):
-                while head := self._in_flight.acked(epoch, part, self._now):
+                while head := self._in_flight.acked(epoch, part, self._now, disks_only=event.disks_only):
                     self._complete_part(head)
             case e.HelloAcked():
                 self._on_hello_ack(event)
@@ -794,7 +794,7 @@ class PrimaryMachine:
         if report.problem:
             if report.problem.code != (memory.refusal and memory.refusal.code):
                 self._emit(e.Alarm(problems.memory_given_up(report.problem)))
-            memory.refused(report.problem, self._now)
+            memory.refused(report.problem, self._now, untried=report.untried)
             self._give_up_memory(memory, report.problem)
         elif memory.step is MemoryStep.REQUESTED:
             if memory.refusal and self.state is PrimaryState.MIRRORED:
@@ -820,7 +820,6 @@ class PrimaryMachine:
         self._emit(e.EndMemorySync(reconnect=is_stripped, for_good=not self._wants_memory))
         self._logs_memory &= self._wants_memory
         self._next.end_memory(self._now)
-        self._delay_limit.memory_given_up(self.policy.max_output_delay_ns, self._now)
         if self.state in UP_TO_DATE:
             self._enter(PrimaryState.MIRRORED, cause and problems.memory_given_up(cause))
 
@@ -1121,8 +1120,8 @@ class PrimaryMachine:
         cause = problems.SUSPEND_TIMEOUT if self._next.suspend.problem else problems.OUTPUT_DELAY_EXCEEDED
         if self._memory is None:
             waiting_ns += stalled_ns
-        elif self._memory_delays_output and self._delay_limit.must_give_up_memory(
-            waiting_ns + stalled_ns, limit_ns, interval_ns, self._now
+        elif self._memory_delays_output and self._delay_limit.give_up_memory(
+            waiting_ns + stalled_ns, limit_ns, interval_ns, self._now, epoch_ns=self._disk_epoch_ns
         ):
             cause = cause if self._next.suspend.problem else problems.MEMORY_DELAYS_OUTPUT
             self._emit(e.Alarm(problems.memory_given_up(cause)))
@@ -1141,6 +1140,12 @@ class PrimaryMachine:
             self._emit(e.Alarm(problems.releasing_output(cause)))
             next_reason = self._delay_limit.exceeded(cause, self._now, mirrors=self._memory is not None)
             self._invalidate(PendingInvalidation(e.SendInvalidate(cause), next_reason))
+
+    @property
+    def _disk_epoch_ns(self) -> int:
+        """The ns that a disk epoch is expected to take now: as long as the latest parts, plus its own writes."""
+        window, writes = self.flow.window, self.flow.backlog_writes + sum(part.writes for part in self._in_flight)
+        return max(window.oldest_ns(self._now), self._last_stall_ns) + window.transfer_ns(writes)
 
     @property
     def _memory_delays_output(self) -> bool:

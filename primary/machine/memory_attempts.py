@@ -60,10 +60,13 @@ class MemoryAttempts:
     def accepted(self, *, has_image: bool) -> None:
         self.step, self.refusal = MemoryStep.COMPARING if has_image else MemoryStep.REPLICATING, None
 
-    def refused(self, problem: Problem, now: int) -> None:
-        """Record that the secondary has failed the attempt, and delay the next one, unless this is the first such."""
-        self.refusal, self._retry_at = problem, now + self._retry_after_ns
-        self._retry_after_ns = min(max(2 * self._retry_after_ns, FIRST_RETRY_NS), LAST_RETRY_NS)
+    def refused(self, problem: Problem, now: int, *, untried: bool) -> None:
+        """Record that the secondary has failed the attempt, and delay the next one, unless this is the first such.
+        `untried`: as in its report. The delay then does not grow, so that it ends soon after its cause.
+        """
+        longest_ns = FIRST_RETRY_NS if untried else LAST_RETRY_NS
+        self.refusal, self._retry_at = problem, now + min(self._retry_after_ns, longest_ns)
+        self._retry_after_ns = min(max(2 * self._retry_after_ns, FIRST_RETRY_NS), longest_ns)
 
     def ended(self) -> None:
         self.step, self._awaits_disk_epoch = MemoryStep.OFF, True

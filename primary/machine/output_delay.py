@@ -11,9 +11,10 @@ from checkpointd.util.problem import Problem
 
 RECONNECT_GRACE_NS = 1_000_000_000  # time for a reconnected secondary to send its outstanding acks
 INVALIDATE_FRACTION = 0.9  # of the limit, at which INVALIDATE is sent; the output also waits for the reply
-# Of the limit: the time for a disk epoch, by which the memory is given up before that. An ordinary client of a guest
-# that fills its window waits for at most the remaining 60%.
-DISK_EPOCH_FRACTION = 0.3
+# Of the limit: the least and the most time for a disk epoch, by which the memory is given up before that. The least
+# covers a new connection. An ordinary client of a guest that fills its window waits for the 60% that the most leaves.
+MIN_DISK_EPOCH_FRACTION = 0.1
+MAX_DISK_EPOCH_FRACTION = 0.3
 BACKOFF_RESET_NS = 60_000_000_000  # the backoff is reset once the guest has been protected for this long
 BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubles with each further time
 MAX_BACKOFF_NS = 960_000_000_000
@@ -46,7 +47,7 @@ class OutputDelayLimit:
         self._postponed_ns: int | None = None  # the last call of postpone()
         self._protected_ns: int | None = None  # time of the first ack since the limit was last exceeded
         self._backoff: Backoff | None = None
-        self._spared_until_ns = 0  # see memory_given_up()
+        self._spared_until_ns = 0  # see give_up_memory()
 
     @property
     def resync_reason(self) -> Problem | None:
@@ -91,17 +92,21 @@ class OutputDelayLimit:
 
         `waiting_ns`: the longest wait of a client so far. `limit_ns`: --max-output-delay; 0: unlimited.
         """
-        is_late = waiting_ns > max(INVALIDATE_FRACTION * limit_ns, MIN_INTERVALS * interval_ns)
-        return bool(limit_ns) and is_late and not self.is_postponed(now) and now >= self._spared_until_ns
+        return self._is_late(waiting_ns, limit_ns, interval_ns, now) and now >= self._spared_until_ns
 
-    def must_give_up_memory(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int) -> bool:
-        """Return whether only a disk epoch could still release the output in time. Arguments as for is_exceeded()."""
-        at_ns = max((INVALIDATE_FRACTION - DISK_EPOCH_FRACTION) * limit_ns, MIN_INTERVALS * interval_ns)
+    def give_up_memory(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int, *, epoch_ns: int) -> bool:
+        """Return whether only a disk epoch, which is expected to take `epoch_ns`, could still release the output in
+        time. If so, is_exceeded() leaves it that time, even if a blocked suspend has made this decision late.
+        """
+        reserved_ns = round(min(max(epoch_ns, MIN_DISK_EPOCH_FRACTION * limit_ns), MAX_DISK_EPOCH_FRACTION * limit_ns))
+        is_due = self._is_late(waiting_ns, limit_ns, interval_ns, now, reserved_ns)
+        if is_due:
+            self._spared_until_ns = now + reserved_ns
+        return is_due
+
+    def _is_late(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int, reserved_ns: int = 0) -> bool:
+        at_ns = max(INVALIDATE_FRACTION * limit_ns - reserved_ns, MIN_INTERVALS * interval_ns)
         return bool(limit_ns) and waiting_ns > at_ns and not self.is_postponed(now)
-
-    def memory_given_up(self, limit_ns: float, now: int) -> None:
-        """Leave a disk epoch its share of the limit, even if a blocked suspend has made this decision late."""
-        self._spared_until_ns = now + round(DISK_EPOCH_FRACTION * limit_ns)
 
     def needs_evidence(self, now: int) -> bool:
         """Return whether the limit was exceeded so recently that output is buffered again only after a timely ack."""

@@ -19,13 +19,13 @@ def to_event(message: messages.Message) -> e.PrimaryEvent | None:
         case messages.Refused() as refusal:
             return e.RefusedReceived(refusal.code, refusal.text, refusal.term)
         case messages.Ack(epoch, part):
-            return e.Acked(epoch, part)
+            return e.Acked(epoch, part, disks_only=message.disks_only)
         case messages.Missing(epoch, part, ranges):
             return e.FramesMissing(epoch, part, ranges) if ranges else e.Deferred(epoch, part)
         case messages.ResyncRequest(reason):
             return e.ReplicaRejected(reason)
-        case messages.MemoryReport(attempt, has_image, problem):
-            return e.MemoryReported(attempt, has_image, problem)
+        case messages.MemoryReport(attempt, has_image, problem, untried):
+            return e.MemoryReported(attempt, has_image, problem, untried)
         case messages.Invalidated():
             return e.InvalidatedReceived()
         case messages.ShutdownRequest():

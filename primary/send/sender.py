@@ -20,7 +20,7 @@ from checkpointd.primary.send.transmission import SendSession, Transmission
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.bulk_client import READABLE, WRITABLE, BulkLink
-from checkpointd.wire.frames import FLAG, NO_DIGEST, Header, Kind, check_digest
+from checkpointd.wire.frames import DISKS_ONLY, FLAG, NO_DIGEST, Header, Kind, check_digest
 from checkpointd.wire.links import REOPEN_MS
 from checkpointd.wire.sockets import BULK
 
@@ -193,7 +193,7 @@ class Sender:
         if header.kind is Kind.ACK:
             if part and (part.send.epoch, part.send.part) == (header.epoch, header.part):
                 self._on_arrival(part)
-            self._report(Acked(header.epoch, header.part))
+            self._report(Acked(header.epoch, header.part, disks_only=bool(header.flags & DISKS_ONLY)))
         elif header.kind is Kind.BULK_ACK:
             self._waited_ns = 0
             if part and not (part.has_message or self._link.unconfirmed):

@@ -678,8 +678,9 @@ class GuestDriver:
         match step:  # the frequent ones first
             case ev.SendAck(epoch, part, final):
                 failpoints.point("secondary.before-ack")
-                self._receiver.acked(epoch, part, final=final)
-                self._connections.send_ack(messages.Ack(epoch, part, final))
+                ack = messages.Ack(epoch, part, final, disks_only=step.disks_only)
+                self._receiver.acked(ack)
+                self._connections.send_ack(ack)
                 if final:
                     self._reporter.acked_ns = self._clock()
                 failpoints.point("secondary.after-ack")

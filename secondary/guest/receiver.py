@@ -245,9 +245,9 @@ class EpochReceiver:
         if self.assembler and self._machine.session.unsent_ack is None:  # otherwise that part is committed
             self.assembler.restart_part()
 
-    def acked(self, epoch: int, part: int, *, final: bool) -> None:
+    def acked(self, ack: messages.Ack) -> None:
         """After the ack of a part, move on to receiving the next part, and admit that if it is complete already."""
-        result = self.assembler.acked(epoch, part, final=final) if self.assembler else None
+        result = self.assembler.acked(ack) if self.assembler else None
         if isinstance(result, Part):
             self._admit(result, may_run_inline=False)  # the driver is in the middle of an event
         else:

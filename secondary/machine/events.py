@@ -418,6 +418,8 @@ class SendAck:
     epoch: int
     part: int
     final: bool
+    _: KW_ONLY
+    disks_only: bool = False  # as in the ACK
 
 
 @dataclass(frozen=True, slots=True)

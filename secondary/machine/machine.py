@@ -445,7 +445,7 @@ class SecondaryMachine(MachineState):
         elif part.trial and self.session.replica_epoch is not None:
             self._reject_replica(problems.TRIAL_AFTER_REPLICA)
         else:
-            if part.memory:  # before the ack, which the primary would otherwise take for that of a checkpoint
+            if part.memory:
                 self._on_pages_refused(part.memory)
             if part.final:
                 self._ack_epoch(part)
@@ -455,7 +455,8 @@ class SecondaryMachine(MachineState):
     def _ack_epoch(self, part: ev.PartComplete) -> None:
         session = self.session
         session.acked, session.is_trial, session.has_memory = part.epoch, part.trial, part.has_memory
-        session.unsent_ack, session.awaits_journal = ev.SendAck(part.epoch, part.part, True), part.needs_journal
+        session.unsent_ack = ev.SendAck(part.epoch, part.part, True, disks_only=not part.has_memory)
+        session.awaits_journal = part.needs_journal
         self._send_ack()  # first, because clients are waiting
         session.supersede_vm()  # this epoch covers all acknowledged output of the VM
         if not part.trial:
@@ -540,7 +541,7 @@ class SecondaryMachine(MachineState):
         elif request.attempt > session.attempt:
             session.attempt, session.report, session.is_freed = request.attempt, None, False
             if request.shortage:
-                self._report_memory(MemoryReport(request.attempt, problem=request.shortage))
+                self._report_memory(MemoryReport(request.attempt, problem=request.shortage, untried=True))
             else:
                 self._emit(ev.OpenMemory(request.attempt))
         elif session.report:

@@ -250,14 +250,15 @@ class EpochAssembler:
             buffer.defer()  # immediately, because the part ahead may delay a guest's output
         return None
 
-    def acked(self, epoch: int, part: int, *, final: bool) -> Part | Missing | None:
+    def acked(self, ack: Ack) -> Part | Missing | None:
         """Advance to the next part after an ack. If the next part's PART_END has already arrived, return the complete
         Part, or the request for its missing frames.
         """
+        epoch, part = ack.epoch, ack.part
         if (epoch, part) != self.current:
             return None  # the primary has aborted that epoch meanwhile
-        if final:
-            self._last = Ack(epoch, part, final)
+        if ack.final:
+            self._last = ack
             self._begin(epoch + 1, 0)
             return None
         self._current.close()
@@ -322,7 +323,7 @@ class EpochAssembler:
         if epoch == self._current.epoch:
             return Ack(epoch, part, final=False)
         if self._last and epoch == self._last.epoch and part <= self._last.part:
-            return Ack(epoch, part, final=part == self._last.part)
+            return self._last if part == self._last.part else Ack(epoch, part, final=False)
         return None
 
 

@@ -335,7 +335,7 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
             return
         head = self._in_flight.head
         assert head is not None
-        self._in_flight.acked(head.epoch, head.part, 0)
+        self._in_flight.acked(head.epoch, head.part, 0, disks_only=False)
         self._emit(ClearDirty(head.arena, head.epoch))
 
     if planted:

@@ -60,7 +60,7 @@ def search(mode: str, check: str, first_seed: int = 0) -> None:
         ("pair", bugs.close_the_write_log_before_the_output_buffer, "output commit"),
         ("pair", bugs.take_a_trial_epoch_for_a_replica, "output commit"),
         ("pair", bugs.boot_despite_a_checkpoint, "needless boot"),
-        ("pair", bugs.ignore_the_loss_of_the_memory, "level"),
+        ("pair", bugs.take_a_disk_epoch_for_a_checkpoint, "level"),
         ("pair", bugs.never_retry_the_memory, "liveness"),
         ("pair", bugs.throttle_without_a_timeout, "left suspended"),
         ("cluster", bugs.exit_without_ending_the_throttle, "left suspended"),

@@ -62,14 +62,10 @@ def test_replay_with_another_hash_seed_prints_the_same_trace(mode: str) -> None:
 
 
 @pytest.mark.parametrize("loss", ["kill b secondary", "memory b full; wait 1; memory b free"])
-def test_sync_completes_for_a_guest_whose_shortest_run_dirties_more_than_a_part(loss: str) -> None:
+@pytest.mark.parametrize("protocol", ["", "protocol b 17"])
+def test_sync_completes_for_a_guest_whose_shortest_run_dirties_more_than_a_part(loss: str, protocol: str) -> None:
     """More pre-copy cannot reduce such a burst, and would lengthen the suspension that ends the sync."""
-    commands = f"reload short; load oversized; wait 2; {loss}"
-    world = MODES["pair"].create(0, "protocol b 17")
-    apply_all(world, f"{commands}; wait 30")
+    world = MODES["pair"].create(0, protocol)
+    apply_all(world, f"reload short; load oversized; wait 2; {loss}; wait 30")
     assert world.is_protected()
     assert "output-delay-exceeded" not in world.format_trace()
-    # Its clients wait for more than half of the limit, so with disk epochs it may lose its memory again.
-    world = MODES["pair"].create(0)
-    apply_all(world, f"{commands}; until a: protected by b; wait 10")
-    assert "engine invalidating" not in world.format_trace()

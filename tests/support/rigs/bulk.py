@@ -41,7 +41,7 @@ class BlockingLink:
         while (ready := self.link.poll()) & READABLE:
             header, payload = self.link.receive()
             if header.kind is Kind.ACK:
-                self._on_ack(Ack(header.epoch, header.part, bool(header.flags)))
+                self._on_ack(Ack.of(header))
             elif header.kind is not Kind.BULK_ACK:
                 self._replies.append((header, payload))
         return ready

@@ -21,7 +21,7 @@ from checkpointd.ha.term import Cause
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.flow_control import FlowControl
-from checkpointd.primary.machine.inflight import InFlightPart
+from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingShutdown
 from checkpointd.primary.machine.memory_attempts import MemoryAttempts
 from checkpointd.primary.machine.switchover import Switchover
@@ -155,11 +155,9 @@ def boot_despite_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SecondaryMachine, "_promote", promote)
 
 
-def ignore_the_loss_of_the_memory(patch: pytest.MonkeyPatch) -> None:
-    original = PrimaryMachine._on_memory_reported
-    patch.setattr(
-        PrimaryMachine, "_on_memory_reported", lambda self, report: None if report.problem else original(self, report)
-    )
+def take_a_disk_epoch_for_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    original = InFlightParts.acked
+    patch.setattr(InFlightParts, "acked", lambda *arguments, disks_only: original(*arguments, disks_only=False))
 
 
 def never_retry_the_memory(patch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 OUTAGE_NS = 2 * SECOND  # without a reply; a switchover or a reconnect takes less
 # Without an ack: --ack-timeout, after the transfer of a full arena, and a tick each for the engine and for this check.
 SUSPENSION_NS = round(6.5 * SECOND)
-REPORT_NS = SECOND  # until the owner knows that its standby has lost the memory, even if the first report is lost
 ROLLBACK_AGE_NS = 2 * SECOND  # of the oldest confirmed write that a rollback undoes; younger ones cannot be detected
 
 Data: TypeAlias = tuple[int, ...]  # the guest's state: the numbers of all writes that it has executed
@@ -44,7 +43,6 @@ class Oracles:
         self.abandoned: Data | None = None
         self._acknowledged: Data = ()
         self._checkpoint: Data = ()  # the last one that a standby has acknowledged
-        self._uncovered_ns: int | None = None  # the first reply of a `protected` guest that it does not cover
         self._server: Host | None = None  # sent the last new reply
         self._term = 0  # on that host's stable storage at the time
         self._replied_ns: int | None = None  # None: an outage has been published
@@ -101,7 +99,8 @@ class Oracles:
                 require(contains(replica, data), f"output commit: a failover to {other} would revoke a reply")
                 is_durable = other.disk is not None and contains(other.disk, data)
                 require(is_durable, f"durability: a power failure of {other} would lose a confirmed write")
-        self._check_level(host, data)
+        if host.engine and host.engine.reports_protected:
+            require(contains(self._checkpoint, data), f"level: {host} reports `protected`, and has no checkpoint")
         term, moved = host.store.durable.term, self._server not in (None, host)
         if moved:
             require(term > self._term, f"term: {host} replies in term {term}, after {self._server} in {self._term}")
@@ -111,19 +110,6 @@ class Oracles:
         self.reply_ns += [self._world.now] * (len(data) - len(self.reply_ns))
         self.replied.add(host)
         self.last_reply_ns = self._world.now
-
-    def _check_level(self, host: Host, data: Data) -> None:
-        """Check that a checkpoint covers the reply of a `protected` guest, unless the loss of its memory is recent."""
-        world = self._world
-        if not (host.engine and host.engine.reports_protected) or contains(self._checkpoint, data):
-            self._uncovered_ns = None
-            return
-        if self._uncovered_ns is None or world.network.dropped & {"MemoryRequest", "MemoryReport"}:
-            self._uncovered_ns = world.now
-        is_recent = (
-            world.now - self._uncovered_ns <= REPORT_NS + 2 * max(world.network.delays.values(), default=0) * SECOND
-        )
-        require(is_recent, f"level: {host} reports `protected`, and replies without a checkpoint")
 
     def on_term_used(self, host: Host, term: int) -> None:
         """Check a host that opens or accepts a session."""

@@ -311,7 +311,7 @@ class Secondary(Process):
         reply, oracles = self.connections.send, self.host.world.oracles
         match step:
             case ev.SendAck(epoch, part, final):
-                reply(ack := m.Ack(epoch, part, final))
+                reply(ack := m.Ack(epoch, part, final, disks_only=step.disks_only))
                 if self._assembler and (following := self._assembler.acked(ack)):
                     self._admit(following, may_run_inline=False)
             case ev.Commit(epoch, write_ahead):

@@ -180,6 +180,27 @@ def test_refused_memory_is_requested_again_at_growing_intervals() -> None:
     assert (session.machine.memory_refusal, reason_code(session.machine)) == (None, "memory-sync")
 
 
+def test_memory_that_does_not_fit_is_requested_again_without_a_backoff() -> None:
+    session = Session()
+    session.run()
+    for _ in range(8):
+        attempt = session.attempt
+        session.feed(e.MemoryReported(attempt, problem=NO_ROOM, untried=True))
+        session.run(FIRST_RETRY_NS + 50 * MS)
+        assert session.attempt == attempt + 1
+
+
+def test_checkpoint_that_is_acked_as_a_disk_epoch_releases_output_only_once_the_guest_is_mirrored() -> None:
+    session = Session().protect()
+    session.acks = False
+    first, *_ = of_kind(e.SendPart, session.run())
+    ack = e.Acked(first.epoch, first.part, disks_only=True)
+    assert e.ReleaseOutput not in kinds(session.feed(ack))
+    session.feed(e.MemoryReported(session.attempt, problem=NO_ROOM))
+    assert e.ReleaseOutput in kinds(session.feed(ack))
+    assert session.machine.state is PrimaryState.MIRRORED
+
+
 def test_report_on_an_earlier_attempt_is_ignored() -> None:
     session = Session().protect()
     session.feed(e.MemoryReported(1, problem=NO_ROOM))

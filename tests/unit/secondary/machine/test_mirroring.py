@@ -58,7 +58,7 @@ def test_failover_uses_the_last_epoch() -> None:
 
 def test_trial_epoch_is_acknowledged_but_is_no_replica() -> None:
     secondary = machine()
-    assert ev.SendAck(1, 0, True) in feed(secondary, hello(mirrors=True), disk_epoch(1, trial=True))
+    assert ev.SendAck(1, 0, True, disks_only=True) in feed(secondary, hello(mirrors=True), disk_epoch(1, trial=True))
     feed(secondary, committed(1))
     assert secondary.session.replica_epoch is None
     assert not of_kind(ProbePeer, feed(secondary, timeout()))
@@ -96,7 +96,7 @@ def test_each_attempt_opens_the_memory_once() -> None:
     assert feed(secondary, ev.MemoryRequested(1, 2, True)) == []
     assert feed(secondary, ev.MemoryRequested(1, 1, True)) == []
     assert feed(secondary, ev.MemoryOpened(1, MemoryReport(1))) == []
-    refusal = ev.SendMemoryReport(MemoryReport(3, problem=NO_ROOM))
+    refusal = ev.SendMemoryReport(MemoryReport(3, problem=NO_ROOM, untried=True))
     assert feed(secondary, ev.MemoryRequested(1, 3, True, NO_ROOM)) == [refusal]
 
 

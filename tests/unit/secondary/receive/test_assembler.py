@@ -104,7 +104,7 @@ class Bench:
         return answers
 
     def ack(self, part: Part) -> Part | Missing | None:
-        if isinstance(following := self.assembler.acked(part.epoch, part.number, final=part.final), Part):
+        if isinstance(following := self.assembler.acked(Ack(part.epoch, part.number, part.final)), Part):
             self.parts.append(following)
         return following
 
@@ -428,7 +428,7 @@ class Copying:
     def on_reply(self, answer: Part | Missing | Ack | None, now: int) -> None:
         match answer:
             case Part(epoch, part, final):
-                self.assembler.acked(epoch, part, final=final)
+                self.assembler.acked(Ack(epoch, part, final))
                 self.parts.pop(0)
                 self.rest = [*self.parts[0]] if self.parts else []
             case Missing(_, _, ()):

@@ -33,7 +33,7 @@ from checkpointd.secondary.receive.content import PagesDroppedError, Part
 from checkpointd.secondary.replica.retention import Retentions
 from checkpointd.wire.compression import FrameCodec
 from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd
-from checkpointd.wire.messages import Hello
+from checkpointd.wire.messages import Ack, Hello
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
 from tests.support.fakes.disk_writes import no_disks, no_record
@@ -105,7 +105,7 @@ class Secondary:
             case ev.PartComplete() if self.fencing:
                 self.held.append(event)
             case ev.PartComplete(_, epoch, part, final) if self.accepts_epochs:
-                self.receiver.acked(epoch, part, final=final)
+                self.receiver.acked(Ack(epoch, part, final))
                 if final:
                     self.pending.append(epoch)
                     self.receiver.commit(epoch, write_ahead=False)
