@@ -230,9 +230,9 @@ class PrimaryOptions(CommonOptions):
     max_output_delay: int = setting(
         duration("0s", "1h"),
         "5s",
-        "maximum time for which replication delays a client while the secondary is reachable. At this limit the "
-        "replica is invalidated, the output is released, and the guest is unprotected until a resync completes. A "
-        "guest that writes too fast for it stays unprotected. At least 3 intervals; 0s: no limit",
+        "maximum time for which replication delays a client while the secondary is reachable. A guest that writes too "
+        "fast for it is only mirrored. If that is too slow as well, the replica is invalidated, the output is "
+        "released, and the guest is unprotected until a resync completes. At least 3 intervals; 0s: no limit",
         reloadable=True,
     )
     max_throttle: float = setting(

@@ -50,7 +50,6 @@ UNPLUGGED = 60  # s; dom0 detaches a drive in milliseconds on real hosts
 class DatabaseGuest(Guest):
     """PostgreSQL and nginx listen on ADDRESS, without authentication. For a login, see ssh()."""
 
-    pv: bool = False  # a PV guest, which can only be mirrored
     settings: str = ""  # further lines of its configuration
     vif: str = "bridge=guests"
     parameters: str = ""  # further ones of its kernel
@@ -64,7 +63,7 @@ class DatabaseGuest(Guest):
         return f"""
 name = "{self.name}"
 uuid = "{UUID}"
-type = "{"hvm" if self.hvm else "pv" if self.pv else "pvh"}"
+type = "{"hvm" if self.hvm else "pvh"}"
 {boot}
 memory = {MEMORY}
 vcpus = {self.vcpus}

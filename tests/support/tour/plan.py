@@ -11,7 +11,8 @@ from importlib import import_module
 from tests.support.lab.paths import LabError
 from tests.support.tour.site import Site
 
-MODULES = ("installation", "first_guest", "pvh", "virtio", "upgrade", "pair", "hardware")  # in tests/system/tour
+# In tests/system/tour.
+MODULES = ("installation", "first_guest", "pvh", "virtio", "mirrored", "upgrade", "pair", "hardware")
 Body = Callable[[Site], None]
 
 
