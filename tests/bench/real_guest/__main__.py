@@ -60,7 +60,7 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="deploy/lab bench", description=__doc__)
     only = "measure only these (default: all)"
     parser.add_argument("--guest", action="append", choices=plan.GUESTS, help=only)
-    methods = [*plan.METHODS, plan.SUSPEND_ONLY, plan.XL_REMUS]
+    methods = [*plan.METHODS, plan.SUSPEND_ONLY, plan.XL_REMUS, plan.DISKS, plan.DRBD]
     parser.add_argument("--method", action="append", choices=methods, help=only)
     parser.add_argument("--load", action="append", choices=[*plan.CLIENTS, *plan.WORKLOADS], help=only)
     parser.add_argument("--clients", action="append", type=int, metavar="N", help=only)

@@ -5,9 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from tests.bench.real_guest import drbd
 from tests.support.lab.database import DATABASE, VIRTIO_DATABASE
+from tests.support.lab.guests import DISK
 
 PVH, VIRTIO, HVM, MINIMAL_HVM, BUSY = "PVH", "virtio", "HVM", "minimal HVM", "busy"
+MIRRORED, ON_DRBD = "mirrored", "on DRBD"  # each runs the database and WORKLOADS
+_MEMORY = "memory = 320"  # for WORKLOADS; `xz -6` alone needs 94 MiB
 GUESTS = {
     PVH: DATABASE,
     VIRTIO: VIRTIO_DATABASE,
@@ -19,9 +23,11 @@ GUESTS = {
         vif=f"{DATABASE.vif},type=vif",
         parameters="i8042.nokbd i8042.noaux",
     ),
-    BUSY: replace(VIRTIO_DATABASE, settings="memory = 320"),  # runs WORKLOADS; `xz -6` alone needs 94 MiB
+    **dict.fromkeys((BUSY, MIRRORED), replace(VIRTIO_DATABASE, settings=_MEMORY)),
+    ON_DRBD: replace(VIRTIO_DATABASE, settings=f'{_MEMORY}\ndisk = ["format=raw,vdev={DISK},target={drbd.DEVICE}"]'),
 }
 METHODS = UNPROTECTED, DEFAULT, FIXED, COLO = "unprotected", "default", "100 ms", "COLO"
+DISKS, DRBD = "disks", "DRBD"  # both replicate only the disk
 SUSPEND_ONLY, XL_REMUS = "suspend only", "xl remus"  # baselines at 100 ms; neither buffers output or replicates disks
 IDLE, INSIDE = "idle", "pgbench inside"
 TRANSACTION, STATEMENTS, HTTPS, SSH, DOWNLOAD = "one request", "by statement", "HTTPS", "SSH login", "download"
@@ -46,6 +52,7 @@ WORKLOADS = {
     "file copy": ("MiB/s", 1 << 20),
 }
 BATCH_JOBS = "xz", "Node.js"  # are also measured without a client, which sends its only request at the end
+MIRROR_LOADS = [(TRANSACTION, 1), (JOB, 1), (TRANSACTION, 4), (INSIDE, 4), ("xz", 0), ("file copy", 1)]
 
 
 class Case(NamedTuple):
@@ -65,4 +72,6 @@ CASES = [
     *(Case(guest, method, *load) for guest in (HVM, MINIMAL_HVM) for method in (DEFAULT, FIXED) for load in COST_LOADS),
     *(Case(BUSY, method, load, 1) for method in (UNPROTECTED, DEFAULT) for load in WORKLOADS),
     *(Case(BUSY, DEFAULT, load, 0) for load in BATCH_JOBS),
+    *(Case(MIRRORED, UNPROTECTED, load, clients or 1) for load, clients in MIRROR_LOADS),
+    *(Case(*replicated, *load) for replicated in ((MIRRORED, DISKS), (ON_DRBD, DRBD)) for load in MIRROR_LOADS),
 ]

@@ -16,10 +16,16 @@ from tests.bench.real_guest.plan import (
     COLO,
     COST_LOADS,
     DEFAULT,
+    DISKS,
+    DRBD,
+    GUESTS,
     IDLE,
     INSIDE,
     LOADS,
     METHODS,
+    MIRROR_LOADS,
+    MIRRORED,
+    ON_DRBD,
     PVH,
     TYPE_LOADS,
     UNPROTECTED,
@@ -72,7 +78,7 @@ class Trial:
 
 @dataclass(frozen=True, slots=True)
 class WorkloadTrial:
-    """One measurement of a case of the guest BUSY."""
+    """One measurement of a case with one of plan.WORKLOADS."""
 
     case: Case
     commit: str
@@ -83,6 +89,11 @@ class WorkloadTrial:
     @property
     def work(self) -> float:
         return self.replies[-1][2]
+
+    @property
+    def speed(self) -> float:
+        """The work per second in the whole trial."""
+        return self.work / self.replies[-1][0]
 
     def rate(self, work: float) -> float:
         """Return the work per second until `work` was done, or else until the end."""
@@ -96,12 +107,12 @@ def _rows(path: Path) -> dict[Case, dict[str, Any]]:
 
 def read(path: Path) -> dict[Case, Trial]:
     """Return the database's trials in a file of add(); none if it does not exist."""
-    return {case: Trial(**{**row, "case": case}) for case, row in _rows(path).items() if case.guest != BUSY}
+    return {case: Trial(**{**row, "case": case}) for case, row in _rows(path).items() if case.load not in WORKLOADS}
 
 
 def read_workloads(path: Path) -> dict[Case, WorkloadTrial]:
     """Return the other trials of that file."""
-    return {case: WorkloadTrial(**{**row, "case": case}) for case, row in _rows(path).items() if case.guest == BUSY}
+    return {case: WorkloadTrial(**{**row, "case": case}) for case, row in _rows(path).items() if case.load in WORKLOADS}
 
 
 def add(path: Path, trial: Trial | WorkloadTrial) -> None:
@@ -160,27 +171,24 @@ def cost_table(trials: dict[Case, Trial]) -> str:
         for load, clients in COST_LOADS
         for case, trial in trials.items()
         # The probe cannot detect the checkpoints of a virtio guest.
-        if (case.load, case.clients) == (load, clients) and case.guest != VIRTIO and case.method != UNPROTECTED
+        if (case.load, case.clients) == (load, clients) and not GUESTS[case.guest].virtio and case.method != UNPROTECTED
     ]
     heads = ["load", "method", "epochs/s", "kept", "stall", "reported pause", "dom0's time per epoch", "dom0's share"]
     return table(heads, rows)
 
 
 def workload_table(trials: dict[Case, WorkloadTrial]) -> str:
-    """Return what protection costs each workload and its client, in Markdown.
-
-    A program's speed changes as it runs, so the unprotected rate is that for the same work.
-    """
+    """Return what protection costs each workload and its client, in Markdown."""
     rows = []
     for (load, (unit, scale)), clients in product(WORKLOADS.items(), (1, 0)):
         free, trial = trials.get(Case(BUSY, UNPROTECTED, load, 1)), trials.get(Case(BUSY, DEFAULT, load, clients))
         if not (free and trial):
             continue
         free_waits, waits = ([wait for _, wait, _ in one.replies] for one in (free, trial))
-        free_rate, rate = free.rate(max(trial.work, 1)), trial.work / trial.replies[-1][0]
+        free_rate, rate = free.rate(max(trial.work, 1)), trial.speed
         rows.append(
             [
-                *(load, clients, f"{rate / free_rate:.0%}"),
+                *(load, clients, _work_kept(trial, free)),
                 f"{number(rate / scale)} of {number(free_rate / scale)} {unit}",
                 *map(_ms, (median(free_waits), median(waits), max(waits))),
                 f"{trial.throttle:.0%}",
@@ -189,6 +197,35 @@ def workload_table(trials: dict[Case, WorkloadTrial]) -> str:
         )
     times = ("median wait, unprotected", "median wait", "longest wait")
     return table(("workload", "clients", "kept", "work", *times, "throttle", "protected"), rows)
+
+
+def mirroring_table(trials: dict[Case, Any]) -> str:
+    """Return the results of --mode disks beside those of DRBD, in Markdown."""
+    rows = []
+    for load, clients in MIRROR_LOADS:
+        free = trials.get(Case(MIRRORED, UNPROTECTED, load, clients or 1))
+        replicated = [trials.get(Case(*how, load, clients)) for how in ((MIRRORED, DISKS), (ON_DRBD, DRBD))]
+        if not (free and any(replicated)):
+            continue
+        if load in WORKLOADS:
+            cells = [_speed(free), *(cell for each in replicated for cell in (_speed(each), _work_kept(each, free)))]
+        else:
+            cells = [summary(free), *(cell for each in replicated for cell in (summary(each), _kept(each, free)))]
+        rows.append([load, clients, *cells])
+    return table(["load", "clients", UNPROTECTED, "`--mode disks`", "kept", DRBD, "kept"], rows)
+
+
+def _speed(trial: WorkloadTrial | None) -> str:
+    if trial is None:
+        return ""
+    unit, scale = WORKLOADS[trial.case.load]
+    is_interrupted = trial.case.method == DISKS and not trial.protected
+    return f"{number(trial.speed / scale)} {unit}" + ", **interrupted**" * is_interrupted
+
+
+def _work_kept(trial: WorkloadTrial | None, free: WorkloadTrial) -> str:
+    """A program's speed changes as it runs, so the unprotected rate is that for the same work."""
+    return f"{trial.speed / free.rate(max(trial.work, 1)):.0%}" if trial else ""
 
 
 def tables(path: Path) -> dict[str, tuple[str, list[tuple[str, str]]]]:
@@ -201,6 +238,7 @@ def tables(path: Path) -> dict[str, tuple[str, list[tuple[str, str]]]]:
     for name, make in (("guest_types", type_table), ("real_guest", client_table), ("real_guest_cost", cost_table)):
         found[name] = make(database), _origins(make, database)
     found["workloads"] = workload_table(busy), _origins(workload_table, busy)
+    found["mirroring"] = mirroring_table(database | busy), _origins(mirroring_table, database | busy)
     return {name: (text, origins) for name, (text, origins) in found.items() if text}
 
 

@@ -19,8 +19,20 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.bench import clients
-from tests.bench.real_guest import meter, plan, waiting_client
-from tests.bench.real_guest.plan import BUSY, COLO, DEFAULT, FIXED, INSIDE, SUSPEND_ONLY, UNPROTECTED, XL_REMUS, Case
+from tests.bench.real_guest import drbd, meter, plan, waiting_client
+from tests.bench.real_guest.plan import (
+    BUSY,
+    COLO,
+    DEFAULT,
+    DISKS,
+    DRBD,
+    FIXED,
+    INSIDE,
+    SUSPEND_ONLY,
+    UNPROTECTED,
+    XL_REMUS,
+    Case,
+)
 from tests.bench.real_guest.results import Trial, WorkloadTrial
 from tests.support.lab import bare_suspend, daemons, database, machine, provision
 from tests.support.lab.database import DRIVE, PSQL, UUID
@@ -36,17 +48,23 @@ HERE = Path(__file__).parent
 # s of virtual time, by method: how long a load runs before it is measured, and how long it is measured. Each second
 # takes 10 to 25 of the wall clock.
 WINDOWS = {
-    UNPROTECTED: (0.3, 1.0),
-    DEFAULT: (1.5, 2.0),  # the scheduler takes that long to spend its burst, and to adapt to a saturated guest
+    **dict.fromkeys((UNPROTECTED, DRBD), (0.3, 1.0)),
+    # The scheduler takes that long to spend its burst, and to adapt to a saturated guest.
+    **dict.fromkeys((DEFAULT, DISKS), (1.5, 2.0)),
     **dict.fromkeys((FIXED, SUSPEND_ONLY, XL_REMUS), (0.3, 2.0)),  # 20 epochs
     COLO: (0.3, 3.0),  # one --max-interval
 }
 # Options of `checkpointd primary`, by method.
-OPTIONS = {DEFAULT: (), FIXED: ("--interval=100ms",), COLO: ("--mode=colo", "--max-interval=3s")}
+OPTIONS = {
+    DEFAULT: (),
+    FIXED: ("--interval=100ms",),
+    COLO: ("--mode=colo", "--max-interval=3s"),
+    DISKS: ("--mode=disks",),
+}
 UNSET = ("--interval=", "--mode=", "--max-interval=")  # for `checkpointd reload`
 SETTLE_EPOCHS = 20  # before the first trial. Around its 16th, a primary sends one uncompressed, to measure the link.
 # s of virtual time for a workload, by method. The throttle in the status covers the last 2 s.
-WORKLOAD_WINDOWS = {UNPROTECTED: 1.5, DEFAULT: 4.0}
+WORKLOAD_WINDOWS = {UNPROTECTED: 1.5, DEFAULT: 4.0, DISKS: 3.0, DRBD: 3.0}
 THINK_TIME = 0.02  # s between a reply and the next request, so that an unprotected guest has time for its workload
 WORKLOAD_PORT = 7000
 WORKLOAD_SERVER = f"setsid busybox nc -ll -p {WORKLOAD_PORT} -e /usr/local/bin/workload </dev/null >/dev/console 2>&1 &"
@@ -91,6 +109,7 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
         daemons.exchange_keys(a, b)
         _make_drive(image, directory / "drive")
         database.make_bootable(directory / "drive", a)
+        run("truncate", f"--size=+{drbd.METADATA_BYTES}", directory / "drive")
         for host in (a, b):
             run("truncate", "--reference", directory / "drive", directory / host.name)
             stack.enter_context(database.plugged_in(host, directory / host.name))
@@ -125,16 +144,20 @@ class Hosts:
             rig = stack.enter_context(Rig(self.a, self.b))
             with ThreadPoolExecutor() as pool:
                 list(pool.map(self._reset, (self.a, self.b)))
-                secondary = pool.submit(_start_secondary, rig)
+                if kind == plan.ON_DRBD:
+                    drbd.start(self.a, self.b)
+                secondary = pool.submit(_start_secondary, rig) if kind != plan.ON_DRBD else None
                 guest = database.boot(rig, rig.a, plan.GUESTS[kind])
                 interrupts = stack.enter_context(_crash_watch(guest))
-                script = WORKLOAD_SERVER if kind == BUSY else clients.PREPARE.read_text() + ALLOW_THREADS
+                script = "" if kind == BUSY else clients.PREPARE.read_text() + ALLOW_THREADS
+                script += WORKLOAD_SERVER * (kind in (BUSY, plan.MIRRORED, plan.ON_DRBD))
                 with self.wire.start(*database.ssh(self.a.place), script) as prepare:
                     interrupts.append(prepare.kill)
                     output = prepare.communicate()[0]
                 if prepare.returncode:
                     raise LabError(f"cannot prepare the guest: {output}")
-                secondary.result()
+                if secondary:
+                    secondary.result()
             psql = stack.enter_context(self.wire.start(*PSQL))
             stack.callback(psql.kill)
             interrupts.append(psql.kill)
@@ -143,7 +166,7 @@ class Hosts:
     def _reset(self, host: Machine) -> None:
         """Both hosts get the same drive, which shortens the first sync."""
         daemons.clear(host)
-        host.ssh(f"blockdev --flushbufs {DRIVE}")
+        host.ssh(f"{drbd.STOP}; blockdev --flushbufs {DRIVE}")
         run("dd", f"if={self.directory / 'drive'}", f"of={self.directory / host.name}", "bs=1M", "conv=notrunc,fsync")
 
 
@@ -207,7 +230,7 @@ class Bench:
             ssh = f"ssh -o StrictHostKeyChecking=no {self.rig.b.address} {shlex.quote(XL_SINK)}"
             command = f"xl remus -F -n -d -i 100 -s '' {self.guest.domid} {shlex.quote(ssh)}"
             self._start_baseline(command, f"{daemons.LOGS}/xl-remus.pid")
-        elif method != UNPROTECTED:
+        elif method in OPTIONS:
             self._configure_primary(method)
 
     def _start_baseline(self, command: str, pid_file: str) -> None:
@@ -224,10 +247,10 @@ class Bench:
             metrics = f"--metrics=127.0.0.1:{METRICS_PORT}"
             target = f"--domid={self.guest.domid}", f"--secondary={self.rig.b.address}"
             self.primary = daemons.start(self.rig.a, "primary", "primary", *target, metrics, *OPTIONS[method])
-            self._wait_for_log("-> protected")
+            self._wait_for_log(_reached(method))
             for _ in range(SETTLE_EPOCHS):
                 self._sql("SELECT")
-            if method != COLO:
+            if method not in (COLO, DISKS):
                 self.rig.warm()  # until then, xl competes with the secondary
         if method == COLO:
             self._wait_for_log("The mode in effect is colo")
@@ -240,7 +263,13 @@ class Bench:
 
     def measure(self, case: Case) -> Trial | WorkloadTrial:
         """Run a load under the current method, and measure it."""
-        if case.guest == BUSY:
+        trial = self._measure(case)
+        if case.method == DRBD and not drbd.is_replicating(self.rig.a):
+            raise LabError("DRBD has lost its connection")
+        return trial
+
+    def _measure(self, case: Case) -> Trial | WorkloadTrial:
+        if case.load in plan.WORKLOADS:
             return self._measure_workload(case)
         if case.load not in BACKGROUND:
             return self._measure_database(case)
@@ -260,7 +289,7 @@ class Bench:
         except subprocess.TimeoutExpired:
             raise LabError(f"the workload {case.load} has not ended within {WINDOW_LIMIT:.0f} s") from None
         throttle = _totals(metrics)["checkpointd_throttle_ratio"] if self.primary else 0.0
-        protected = "-> protected" in state and self._report()[0] == state
+        protected = _reached(case.method) in state and self._report()[0] == state
         return WorkloadTrial(case, self.hosts.commit, json.loads(replies), throttle, protected)
 
     def _measure_database(self, case: Case) -> Trial:
@@ -278,7 +307,7 @@ class Bench:
         console.wait_for("measured", WINDOW_LIMIT)
         self.hosts.wire.forget()
         later_state, *paused = self._report()
-        if self.primary and (later_state != state or "-> protected" not in state):
+        if self.primary and (later_state != state or _reached(case.method) not in state):
             raise LabError(f"the guest was not protected throughout the trial: {later_state}")
         clock, dom0, guest = (new - old for old, new in zip(before, after, strict=True))
         first, last = map(int, re.findall(r"^transaction (\d+)", console.text, re.MULTILINE))
@@ -320,7 +349,7 @@ class Bench:
         if not self.primary:
             return "", 0, 0
         state, text = self.rig.a.ssh(
-            f"grep -E 'protected ->|-> protected' {self.primary.log} | tail -n 1; {FETCH_METRICS}"
+            f"grep -E '(protected|mirrored) ->|-> (protected|mirrored)' {self.primary.log} | tail -n 1; {FETCH_METRICS}"
         ).out.split("\n", 1)
         values = _totals(text)
         return state, values["checkpointd_epoch_pause_seconds_sum"], values["checkpointd_epoch_pause_seconds_count"]
@@ -340,6 +369,11 @@ class Bench:
             if not line:
                 raise LabError(f"psql has exited: {output}")
             output += line
+
+
+def _reached(method: str) -> str:
+    """Return what the primary logs when the guest reaches the level of this method."""
+    return "-> mirrored" if method == DISKS else "-> protected"
 
 
 def _totals(metrics: str) -> dict[str, float]:

@@ -13,7 +13,22 @@ import pytest
 from tests.bench.clients import progress
 from tests.bench.real_guest import results
 from tests.bench.real_guest.__main__ import FAILURES_MAX, measure
-from tests.bench.real_guest.plan import BUSY, CASES, COLO, DEFAULT, FIXED, GUESTS, HTTPS, INSIDE, PVH, UNPROTECTED, Case
+from tests.bench.real_guest.plan import (
+    BUSY,
+    CASES,
+    COLO,
+    DEFAULT,
+    FIXED,
+    GUESTS,
+    HTTPS,
+    INSIDE,
+    MIRRORED,
+    ON_DRBD,
+    PVH,
+    UNPROTECTED,
+    WORKLOADS,
+    Case,
+)
 from tests.bench.real_guest.results import Trial, WorkloadTrial, client_table, cost_table, differences
 from tests.support.lab.paths import LabError
 
@@ -38,6 +53,20 @@ def test_workload_table_compares_the_rates_for_the_same_work() -> None:
     slow = replace(free, case=Case(BUSY, DEFAULT, "xz", 1), replies=[[1, 0.1, 10], [4, 0.3, 8192]], throttle=0.6)
     assert results.workload_table({one.case: one for one in (free, slow)}).splitlines()[2:] == [
         "| xz | 1 | 25% | 2 of 8 KiB/s | 2 ms | 200 ms | 300 ms | 60% | **interrupted** |"
+    ]
+
+
+def test_mirroring_table_relates_both_methods_to_the_unprotected_guest(tmp_path: Path) -> None:
+    cases = [case for case in CASES if case.guest in (MIRRORED, ON_DRBD)]
+    for case, rate in zip((each for each in cases if each.load == INSIDE), (800, 600, 400), strict=True):
+        results.add(tmp_path / "results.json", replace(FREE, case=case, rate=rate))
+    for case, seconds in zip((each for each in cases if each.load == "xz"), (1, 2, 4), strict=True):
+        results.add(tmp_path / "results.json", WorkloadTrial(case, "abc", [[seconds, 0, 8192]], 0.0, protected=True))
+    ((name, (text, _)),) = results.tables(tmp_path / "results.json").items()
+    assert name == "mirroring"
+    assert text.splitlines()[2:] == [
+        "| pgbench inside | 4 | 5 ms, 800/s | 6.7 ms, 600/s | 75% | 10 ms, 400/s | 50% |",
+        "| xz | 0 | 8 KiB/s | 4 KiB/s | 50% | 2 KiB/s | 25% |",
     ]
 
 
@@ -90,7 +119,7 @@ def fake_hosts(crashes: Callable[[int], bool]) -> Mock:
         if crashes(bench.measure.call_count):
             bench.protect.reset_mock()
             raise LabError("the guest has crashed")
-        return WorkloadTrial(case, "abc", [], 0.0, protected=True) if case.guest == BUSY else replace(FREE, case=case)
+        return WorkloadTrial(case, "abc", [], 0.0, protected=True) if case.load in WORKLOADS else replace(FREE, case=case)
 
     bench = Mock(measure=Mock(side_effect=trial))
     hosts = Mock(guest=Mock(return_value=nullcontext(bench)))
@@ -100,7 +129,7 @@ def fake_hosts(crashes: Callable[[int], bool]) -> Mock:
 def test_run_repeats_a_failed_trial_with_a_new_guest(tmp_path: Path) -> None:
     hosts = fake_hosts(lambda attempt: attempt == 20)
     assert measure(hosts, CASES, tmp_path / "results.json") == 1
-    assert [*results.read(tmp_path / "results.json"), *results.read_workloads(tmp_path / "results.json")] == CASES
+    assert {*results.read(tmp_path / "results.json"), *results.read_workloads(tmp_path / "results.json")} == {*CASES}
     assert hosts.guest.call_count == len(GUESTS) + 1
 
 
