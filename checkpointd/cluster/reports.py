@@ -84,6 +84,7 @@ class EngineReport(RoleReport):
     mode: str = "remus"  # as in PrimaryStatus
     memory_problem: Problem | None = None  # likewise
     memory_refusal: Problem | None = None  # likewise
+    memory_obstacle: Problem | None = None  # likewise
 
     @property
     def is_at_level(self) -> bool:

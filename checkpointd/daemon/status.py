@@ -364,9 +364,10 @@ class PrimaryStatus(GuestStatus):
     state: PrimaryState  # one of the primary's states
     role: Literal["primary"] = "primary"  # `primary`
     hypervisor: str = ""  # `xen` or `embedded`
-    mode: str = "remus"  # `--mode`; with `disks`, the state `mirrored` is the guest's chosen level
+    mode: str = "remus"  # `--mode`; `disks` needs a replicated disk, and makes `mirrored` the chosen level
     memory_problem: Problem | None = None  # why this type of guest can only be mirrored, and so cannot move live
     memory_refusal: Problem | None = None  # why the secondary has failed the last attempt to replicate the memory
+    memory_obstacle: Problem | None = None  # that refusal, or why else a mirrored guest cannot become protected now
     unsafe: tuple[Problem, ...] = ()  # the options and conditions that make this primary unsafe
     epoch: int = 0  # the epoch in progress, which the next checkpoint ends
     interval_ns: int | None = None  # the checkpoint interval; without `--interval`, output ends it early

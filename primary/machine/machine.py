@@ -258,6 +258,12 @@ class PrimaryMachine:
         return self._memory.refusal if self._memory and self._wants_memory else None
 
     @property
+    def memory_obstacle(self) -> Problem | None:
+        """Why a mirrored guest that is to become protected cannot do so now, whichever host is the cause."""
+        is_kept_back = self.state is PrimaryState.MIRRORED and self._wants_memory
+        return self.memory_refusal or self.suspend_problem or self.shortfall if is_kept_back else None
+
+    @property
     def guest_stopped(self) -> bool:
         """Whether the guest is stopped for a switchover."""
         return self._handover is not None or self._switchover.guest_stopped

@@ -259,6 +259,7 @@ class NextEpoch:
         """Let pre-copy begin, at once or after the disk resync."""
         self._memory_phase = self._after_disks = CapturePhase.PRECOPY
         self._postponements_left = MAX_POSTPONEMENTS
+        self.flow.window.measure_again()  # disk epochs are usually too small to show that the link has slowed down
         if self.phase is CapturePhase.MIRROR:
             self.phase, self._not_before = CapturePhase.PRECOPY, now
 

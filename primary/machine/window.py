@@ -164,6 +164,10 @@ class Window:
     def discard(self) -> None:
         """Record that the parts in flight are discarded with their session. The next one measures the rate again."""
         self.parts.clear()
+        self.measure_again()
+
+    def measure_again(self) -> None:
+        """Return to slow start, because the measured speed may be outdated."""
         self._largest, self._is_measured = 0, False
 
     def transmitted(self, nbytes: int, ns: int) -> None:

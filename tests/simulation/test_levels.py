@@ -58,6 +58,31 @@ def test_sync_of_the_memory_delays_no_client(mode: str) -> None:
     assert world.history == ["a: protected by b"]
 
 
+@pytest.mark.parametrize("mode", MODES)
+def test_later_sync_of_the_memory_delays_no_client_on_a_link_that_has_become_slow(mode: str) -> None:
+    world = MODES[mode].create(0, "guest-uses 200")
+    apply_all(world, "mode disks; wait 5; link 10; wait 1; mode remus; until a: protected by b; no-outage")
+
+
+OBSTACLES = {"does not suspend": "guest a fsfreeze 900 timeout 0.5", "too busy": "load oversized; link 3"}
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_switchover_in_a_cluster_fails_soon_if_the_memory_cannot_be_synced(obstacle: str) -> None:
+    world = MODES["cluster"].create(0, f"{SYNC}; mode disks")
+    apply_all(world, f"{OBSTACLES[obstacle]}; switchover-to b; wait 50")
+    owner = world.host("a")
+    assert world.serving(1) == [owner]
+    assert not owner.engine.machine.policy.replicates_memory
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_guest_whose_memory_cannot_be_synced_leaves_a_rebooting_host_by_a_boot(obstacle: str) -> None:
+    world = MODES["cluster"].create(0, f"{SYNC}; mode disks")
+    apply_all(world, f"{OBSTACLES[obstacle]}; announce-reboot a; until b: guest boots; wait 3")
+    assert world.serving(1) == [world.host("b")]
+
+
 def test_mirrored_guest_does_not_reboot_for_a_fault_with_which_it_can_serve() -> None:
     world = MODES["pair"].create(0, "mode disks")
     apply_all(world, "state-dir a dead; wait 10; state-dir a works; storage a hangs; wait 8; storage a works")

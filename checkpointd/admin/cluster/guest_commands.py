@@ -315,7 +315,11 @@ class Operations(Procedure):
             )
 
     def _require_mode(self, spec: GuestSpec, owner: Host) -> None:
-        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode."""
+        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode, or could not use it."""
+        if spec.mirrors_only and not spec.info.disks:
+            raise UnsupportedGuestError(
+                f"{spec.name} has no replicated disk, which --mode disks needs. {UNCHANGED} Use --mode remus."
+            )
         if spec.options.get("mode") != "colo":
             return
         try:

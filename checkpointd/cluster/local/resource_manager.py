@@ -154,6 +154,7 @@ class _Daemons:
             mode=status.mode,
             memory_problem=status.memory_problem,
             memory_refusal=status.memory_refusal,
+            memory_obstacle=status.memory_obstacle,
         )
         return _with_evidence(report, status)
 

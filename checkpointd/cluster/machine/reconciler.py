@@ -1130,8 +1130,8 @@ class _GuestStep:
                 return None
             return self._blocked(problems.PAUSED if self.local.domain is DomainState.PAUSED else self.obstacle)
         if target and self._is_unavailable(target):
-            refusal = self.local.engine.memory_refusal if self.local.engine and target == self.record.standby else None
-            memory.move_failure = refusal or problems.target_unavailable(self._name_of(target))
+            cause = self.local.engine.memory_obstacle if self.local.engine and target == self.record.standby else None
+            memory.move_failure = cause or problems.target_unavailable(self._name_of(target))
             return self._update_spec()
         choice = self.choice
         decision = choice.decide() or (self._switch_over(standby) if standby else None) or choice.release()
@@ -1149,10 +1149,13 @@ class _GuestStep:
         return not is_candidate and self._has_lasted_with_quorum("target unavailable", PEER_GRACE)
 
     def _cannot_replicate_memory(self) -> bool:
-        """Return whether the standby is too slow for the guest, or has refused its memory for PEER_GRACE."""
+        """Return whether the standby is too slow for the guest, or that has stayed mirrored for PEER_GRACE because of
+        an obstacle on either host.
+        """
         engine = self.local.engine
-        is_refused = engine is not None and engine.memory_refusal is not None
-        return (is_refused and self._has_lasted("memory refused", PEER_GRACE)) or bool(engine and engine.backs_off)
+        if engine is None:
+            return False
+        return bool(engine.memory_obstacle and self._has_lasted("memory obstacle", PEER_GRACE)) or engine.backs_off
 
     def _switch_over(self, standby: Host) -> a.Action | None:
         """Move the guest to its standby, on request, for a drain, or to renew its device model. A mirrored guest is

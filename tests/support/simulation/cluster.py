@@ -433,6 +433,7 @@ class ClusterHost(Host):
             mode=engine.overrides.get("mode", "remus"),
             memory_problem=engine.machine.policy.memory_problem,
             memory_refusal=engine.machine.memory_refusal,
+            memory_obstacle=engine.machine.memory_obstacle,
         )
 
     def execute(self, action: a.Action) -> Problem | None:

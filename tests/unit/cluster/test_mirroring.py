@@ -159,7 +159,7 @@ def test_poweroff_shuts_the_guest_down_during_the_sync_of_its_memory() -> None:
 
 def test_switchover_fails_once_the_standby_has_refused_the_memory_for_a_while() -> None:
     spec, reconciler = replace(DISKS_SPEC, move_to=B.id), Reconciler()
-    current = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU))
+    current = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU, memory_obstacle=NO_CPU))
     assert first_action(current, reconciler) == (a.UpdateSpec(UUID, spec, DISKS_SPEC), r.PEER_GRACE)
     assert NO_CPU.message in str(reconciler.problem(UUID))
 
@@ -194,7 +194,7 @@ def test_only_a_guest_in_mode_disks_reboots_for_another_cpu() -> None:
 
 def test_refused_memory_reboots_the_guest_only_if_its_host_shuts_down() -> None:
     spec = replace(DISKS_SPEC, drained_from=A.id, move_term=5)
-    current, reconciler = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU)), Reconciler()
+    current, reconciler = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU, memory_obstacle=NO_CPU)), Reconciler()
     assert [reconciler.step(drained(current, A), now * SECOND) for now in (0, 3600)] == [[], []]
     expected = a.UpdateSpec(UUID, spec, replace(spec, shutdown=Shutdown.RESTART, move_to=B.id))
     assert first_action(drained(current, A, Drain.SHUTDOWN)) == (expected, r.PEER_GRACE)

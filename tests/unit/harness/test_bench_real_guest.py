@@ -119,7 +119,9 @@ def fake_hosts(crashes: Callable[[int], bool]) -> Mock:
         if crashes(bench.measure.call_count):
             bench.protect.reset_mock()
             raise LabError("the guest has crashed")
-        return WorkloadTrial(case, "abc", [], 0.0, protected=True) if case.load in WORKLOADS else replace(FREE, case=case)
+        return (
+            WorkloadTrial(case, "abc", [], 0.0, protected=True) if case.load in WORKLOADS else replace(FREE, case=case)
+        )
 
     bench = Mock(measure=Mock(side_effect=trial))
     hosts = Mock(guest=Mock(return_value=nullcontext(bench)))

@@ -869,6 +869,11 @@ def test_mode_disks_is_refused_while_a_host_has_an_earlier_release(protected: Fa
     protected.refuses("protect web --mode disks", UnsupportedGuestError.exit_code, "on gamma has no --mode disks")
 
 
+def test_mode_disks_is_refused_for_a_guest_without_disks(protected: FakeCluster) -> None:
+    edit_spec(protected, info=replace(WEB, disks={}))
+    protected.refuses("protect web --mode disks", UnsupportedGuestError.exit_code, "web has no replicated disk")
+
+
 def test_switchover_waits_for_a_late_checkpoint_but_not_for_a_long_sync(protected: FakeCluster) -> None:
     protected.late_until = math.inf
     protected.refuses("switchover web", 14, "only a mirrored or protected guest can move")
