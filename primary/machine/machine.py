@@ -58,9 +58,16 @@ from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.memory_attempts import MemoryAttempts, MemoryStep
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
-from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, OutputDelayLimit, reply_ns
+from checkpointd.primary.machine.output_delay import INVALIDATE_FRACTION, MEMORY_FRACTION, OutputDelayLimit, reply_ns
 from checkpointd.primary.machine.scheduler import NEVER, Trigger
-from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, UP_TO_DATE, OutputCommit, violated_fact
+from checkpointd.primary.machine.states import (
+    BELOW_PROTECTED,
+    INTERRUPTED,
+    REPLICATING,
+    UP_TO_DATE,
+    OutputCommit,
+    violated_fact,
+)
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util import failpoints
@@ -243,14 +250,15 @@ class PrimaryMachine:
             is_late = self.flow.window.oldest_ns(self._now) > self.policy.suspension_limit_ns
             if is_late or self.flow.admission.is_backing_off(self._now):
                 return False
-        is_idle = self.state in REPLICATING and not (self.in_flight or self._next.is_failing)
+        is_idle = self.state in REPLICATING and not (self._in_flight or self._next.is_failing)
         return is_idle or self._now - self.flow.progress_ns <= self.policy.ack_timeout_ns
 
     @property
     def write_limit(self) -> int | None:
         """The bytes of unacknowledged disk writes above which backpressure applies. None: most of the write log."""
-        takes_disk_epochs = self._next.takes_disk_epochs and not self._next.suspend.problem
-        return self.flow.window.write_limit if takes_disk_epochs else None
+        if self.state is PrimaryState.PROTECTED or self._next.suspend.problem:
+            return None
+        return self.flow.window.write_limit if self._next.takes_disk_epochs else None
 
     @property
     def memory_refusal(self) -> Problem | None:
@@ -288,7 +296,7 @@ class PrimaryMachine:
     @property
     def sync_may_wait(self) -> bool:
         """Whether no output waits for the sync, so that it may be queued and rate-limited."""
-        return self._is_unbuffered_sync or (self._next.takes_disk_epochs and self.state in REPLICATING)
+        return self.state in BELOW_PROTECTED and (self._is_unbuffered_sync or self._next.takes_disk_epochs)
 
     @property
     def _is_unbuffered_sync(self) -> bool:
@@ -525,9 +533,9 @@ class PrimaryMachine:
             return
         self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
         self._yield.device_model_polled(waiting=event.device_model_waiting)
-        if self.awaits_yield:
+        if awaits_yield := self.awaits_yield:
             self._delay_limit.postpone(self._now)
-        if self.awaits_yield or self._yield.storage_failed:
+        if awaits_yield or self._yield.storage_failed:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event)
@@ -783,14 +791,15 @@ class PrimaryMachine:
             return
         if self._switchover.awaits_memory and (problem := self.shortfall):
             self._switchover.cancel(problem, self._now)
+        wanted = self._wants_memory
         uses_memory = memory.step is not MemoryStep.OFF or not self._next.mirrors
         uses_memory |= self._logs_memory and self.state is PrimaryState.MIRRORED
-        if uses_memory and not (self._wants_memory or self._switchover.is_pending):
+        if uses_memory and not (wanted or self._switchover.is_pending):
             self._give_up_memory(memory, None)
-        settled = not any(part.is_stripped for part in self._in_flight)
-        if request := memory.request(self._now, wanted=self._wants_memory, settled=settled):
+        settled = memory.step is not MemoryStep.OFF or not any(part.is_stripped for part in self._in_flight)
+        if request := memory.request(self._now, wanted=wanted, settled=settled):
             self._emit(request)
-        if self.state is PrimaryState.MIRRORED and (self.reason is not None) != self._wants_memory:
+        if self.state is PrimaryState.MIRRORED and (self.reason is not None) != wanted:
             self.reason = self._mirrored_reason
 
     def _on_memory_reported(self, report: e.MemoryReported) -> None:
@@ -841,7 +850,7 @@ class PrimaryMachine:
         ends_full_sync = not self._has_checkpoint and self._next.phase is CapturePhase.CHECKPOINT
         if ends_full_sync and self._next.mirrors:  # a busy guest always has a disk epoch in flight
             ends_full_sync = any(part.has_memory for part in self._in_flight)
-        awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
+        awaits_acks = len(self._in_flight) and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
         if self.state not in REPLICATING or self._capture_stopped or awaits_acks:
             return None
         return self._in_flight.free_arena
@@ -851,7 +860,7 @@ class PrimaryMachine:
         """The time of the next disk epoch, or NEVER. It waits for the ack of the last one, before which it could not be
         sent. So it covers all that has accumulated meanwhile, and leaves the other arena to pre-copy.
         """
-        if not self._next.takes_disk_epochs or self.state not in REPLICATING or self._capture_stopped:
+        if self.state not in BELOW_PROTECTED or not self._next.takes_disk_epochs or self._capture_stopped:
             return NEVER
         is_blocked = self._in_flight.free_arena is None or any(part.final for part in self._in_flight)
         return NEVER if is_blocked else self.scheduler.next_start
@@ -865,7 +874,7 @@ class PrimaryMachine:
             return True
         if self._yield.device_model_lost and self._next.phase is not CapturePhase.DRAIN:
             return True
-        if self._yield.storage_failed and (self.acked_epoch is None or self._next.has_resync):
+        if (self.acked_epoch is None or self._next.has_resync) and self._yield.storage_failed:
             return True  # a resync overwrites a consistent copy, and can hide the guest's I/O errors
         return self._next.phase is CapturePhase.WAITING
 
@@ -878,7 +887,7 @@ class PrimaryMachine:
         in_sync = self.sync_may_wait
         if in_sync and self.policy.buffers_output:
             self._next.postpone_checkpoint(acks_are_late=self._acks_are_late)
-        if not (self._awaits_checkpoint and self._delay_limit.is_postponed(self._now)):
+        if not (self._delay_limit.is_postponed(self._now) and self._awaits_checkpoint):
             self.flow.check_suspension(self._now, in_sync=in_sync)
         if in_sync:
             self._next.check_backlog()
@@ -1126,8 +1135,12 @@ class PrimaryMachine:
         cause = problems.SUSPEND_TIMEOUT if self._next.suspend.problem else problems.OUTPUT_DELAY_EXCEEDED
         if self._memory is None:
             waiting_ns += stalled_ns
-        elif self._memory_delays_output and self._delay_limit.give_up_memory(
-            waiting_ns + stalled_ns, limit_ns, interval_ns, self._now, epoch_ns=self._disk_epoch_ns
+        elif (
+            waiting_ns + stalled_ns > MEMORY_FRACTION * limit_ns
+            and self._memory_delays_output
+            and self._delay_limit.give_up_memory(
+                waiting_ns + stalled_ns, limit_ns, interval_ns, self._now, epoch_ns=self._disk_epoch_ns
+            )
         ):
             cause = cause if self._next.suspend.problem else problems.MEMORY_DELAYS_OUTPUT
             self._emit(e.Alarm(problems.memory_given_up(cause)))
@@ -1416,7 +1429,7 @@ class PrimaryMachine:
             "peer up": self.peer_up,
             "invalidation pending": self._invalidation is not None,
             "capture enabled": self._next.phase is not CapturePhase.WAITING,
-            "parts in flight": self.in_flight > 0,
+            "parts in flight": len(self._in_flight) > 0,
             "epoch acknowledged": self.acked_epoch is not None,
             "disk epochs": self._next.mirrors,
             "replica may exist": self.output.replicated,

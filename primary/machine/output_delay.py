@@ -15,6 +15,7 @@ INVALIDATE_FRACTION = 0.9  # of the limit, at which INVALIDATE is sent; the outp
 # covers a new connection. An ordinary client of a guest that fills its window waits for the 60% that the most leaves.
 MIN_DISK_EPOCH_FRACTION = 0.1
 MAX_DISK_EPOCH_FRACTION = 0.3
+MEMORY_FRACTION = INVALIDATE_FRACTION - MAX_DISK_EPOCH_FRACTION  # no shorter wait costs the memory
 BACKOFF_RESET_NS = 60_000_000_000  # the backoff is reset once the guest has been protected for this long
 BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubles with each further time
 MAX_BACKOFF_NS = 960_000_000_000

@@ -9,6 +9,7 @@ from checkpointd.primary.machine.events import UnplugOutput
 from checkpointd.util.problem import Problem
 
 REPLICATING = (PrimaryState.SYNCING, PrimaryState.MIRRORED, PrimaryState.PROTECTED)  # parts are captured and sent
+BELOW_PROTECTED = (PrimaryState.SYNCING, PrimaryState.MIRRORED)  # the replicating states that may have a sync
 UP_TO_DATE = (PrimaryState.MIRRORED, PrimaryState.PROTECTED)  # the secondary has acked a recent epoch
 INTERRUPTED = (PrimaryState.DISCONNECTED, PrimaryState.INVALIDATING)  # the session persists, but nothing is sent
 

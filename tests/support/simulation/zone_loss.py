@@ -6,6 +6,7 @@ incomplete. A guest that `status` or `check` report as safe must keep running, w
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
@@ -37,18 +38,18 @@ def check_round(seed: int) -> Counter[str]:
 
 
 def _play(seed: int, lost: str) -> bool:
-    world = Cluster(seed)
+    world, rng = Cluster(seed), random.Random(seed)  # the world also draws for the product's timing
     with world.reporting(f"Seed {seed}, with the loss of the zone {lost}."):
-        zones = dict(zip(MACHINES, world.rng.choice(LAYOUTS), strict=True))
-        world.apply(f"etcd-members {world.rng.choice((*MEMBERS, 'w x y', 'a b c w x y'))}")
-        declared = {name: zone for name, zone in zones.items() if name == "a" or world.rng.random() > UNDECLARED}
+        zones = dict(zip(MACHINES, rng.choice(LAYOUTS), strict=True))
+        world.apply(f"etcd-members {rng.choice((*MEMBERS, 'w x y', 'a b c w x y'))}")
+        declared = {name: zone for name, zone in zones.items() if name == "a" or rng.random() > UNDECLARED}
         others = {name: zone for name, zone in declared.items() if name not in "abc"}
         world.log(f"zones: {zones}; declared: {declared}")
         for host in world.hosts:
             host.member = replace(host.member, zone=declared.get(host.name, ""), etcd_zones=others)
             world.etcd.hosts[host.id] = host.member
         world.run(DETECTION)
-        apply_all(world, world.rng.choice(FAULTS))
+        apply_all(world, rng.choice(FAULTS))
         world.run(DETECTION)
         if reporters := list(_reports_safe(world)):
             world.log(f"safe, according to {', '.join(reporters)}")

@@ -53,7 +53,7 @@ def test_reload_continues_only_while_its_primary_runs(
 
 
 def test_switchover_does_not_continue_without_its_primary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(state_dir=tmp_path), Mock()))
+    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(state_dir=tmp_path), Mock(memory_problem=None)))
     monkeypatch.setattr(switchover, "Handover", Mock())
     monkeypatch.setattr(switchover, "has_primary", lambda *_: False)
     with pytest.raises(DaemonError, match="has exited") as raised:

@@ -269,7 +269,7 @@ def attached(tmp_path: Path, *unsafe: Problem, before: Ownership | None = None) 
         pytest.raises(StateError, match="here the test ends"),
     ):
         main._protect(Reloader(lambda _: options, {}), hypervisor, guest("xen"), *others, None)
-    hypervisor.attach.assert_called_with(4, output_limit=options.output_buffer)
+    hypervisor.attach.assert_called_with(4, output_limit=options.output_buffer, memory=True)
     return hypervisor.attach.return_value
 
 
