@@ -25,6 +25,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
 from tests.support.examples.status import problem_text
+from tests.support.fakes.disk_writes import written
 from tests.support.harness.clock import NEVER_NS
 from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, SecondaryLab
@@ -45,7 +46,7 @@ def test_audit_mismatch_requests_resync(lab: SecondaryLab) -> None:
     lab.secondary.wait_state(SecondaryState.STANDBY)
 
 
-@pytest.mark.parametrize("disks", [{}, {"xvda": 1 << 20}])
+@pytest.mark.parametrize("disks", [{}, {"xvda": 64 << 10}])
 def test_rejected_context_is_never_acked_and_the_next_session_is_refused(
     lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, disks: dict[str, int]
 ) -> None:
@@ -58,7 +59,7 @@ def test_rejected_context_is_never_acked_and_the_next_session_is_refused(
         (lab.secondary.hypervisor.disks / disk).write_bytes(bytes(size))
     engine = lab.engine(info=replace(INFO, disks=disks))
     engine.wait(m.HelloAck)
-    engine.send(engine.frames(1, {1: 5}))
+    engine.send(engine.frames(1, {1: 5}, writes=b"".join(written(0, 0, bytes(size)) for size in disks.values())))
     assert "too long" in engine.wait(m.ResyncRequest).reason  # so the primary unblocks the guest's output
     assert not any(isinstance(message, m.Ack) for message in engine.got)
     again = lab.engine(session=8, info=replace(INFO, disks=disks))
