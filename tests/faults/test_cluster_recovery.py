@@ -32,10 +32,10 @@ from tests.support.rigs.snapshot_disk import SnapshotDisk
 pytestmark = pytest.mark.slow
 
 SEQUENCE = itertools.count(1)
-# As for a large guest, a primary expects its sync to exceed --max-output-delay. That sync never ends.
+# As for a large guest, a primary expects the sync of its memory to exceed --max-output-delay. That sync never ends.
 ENDLESS_SYNC = (
-    "from checkpointd.primary.machine import machine, policy\n"
-    "policy.COMPARE_NS = 10**9; machine.PrimaryMachine._next_arena = lambda self: None"
+    "from checkpointd.primary.machine import next_epoch, policy\n"
+    "policy.COMPARE_NS = 10**9; next_epoch.NextEpoch.start_memory = lambda self, now: None"
 )
 HANGING_START = """
 import pathlib, time
@@ -264,7 +264,7 @@ def patch_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "sitecustomize.py"
 
 
-def test_restarted_engine_keeps_the_replica_of_a_large_guest_until_a_client_waits(
+def test_restarted_engine_keeps_the_checkpoint_of_a_large_guest_until_a_client_waits(
     patch_file: Path, rig: ClusterRig
 ) -> None:
     alpha, beta = rig.hosts.values()
@@ -275,9 +275,10 @@ def test_restarted_engine_keeps_the_replica_of_a_large_guest_until_a_client_wait
     kill_engine(alpha)
     until(lambda: alpha.status("primary").get("state") == "syncing", "the new session")
     records = beta.hypervisor.records(beta.state_dir)
-    assert records.load(web.uuid).up_to_date
+    assert beta.status("secondary")["domains"][0]["copy_to_promote"] == "checkpoint"
     assert ask(web, "get k") == "old"  # long before --max-output-delay
-    assert not records.load(web.uuid).up_to_date
+    until(lambda: beta.status("secondary")["domains"][0]["copy_to_promote"] == "disks", "the disk epoch")
+    assert records.load(web.uuid).up_to_date
 
 
 @pytest.fixture
