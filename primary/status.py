@@ -277,7 +277,7 @@ class EngineReporter:
         if self._options.mode == "disks" and not machine.switching:
             return None
         cause = machine.shortfall or machine.suspend_problem or self._capture_problem
-        return problems.memory_given_up(cause) if cause and machine.reason else machine.reason
+        return problems.memory_dropped(cause) if cause and machine.reason else machine.reason
 
     def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
         machine, options, info = self._machine, self._options, self._domain.info

@@ -109,7 +109,7 @@ class RefusedReceived:
 
 @dataclass(frozen=True, slots=True)
 class MemoryReported:
-    """The secondary accepts the pages of an attempt, or has given it up because of `problem`."""
+    """The secondary accepts the pages of an attempt, or has dropped it because of `problem`."""
 
     attempt: int
     has_image: bool = False  # as in HelloAcked

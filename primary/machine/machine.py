@@ -4,7 +4,7 @@
     connecting                syncing       the secondary accepts the session
     syncing                   mirrored      a disk epoch is acked
     syncing, mirrored         protected     a checkpoint is acked in time
-    protected                 mirrored      either host gives the memory up (memory_attempts.py)
+    protected                 mirrored      either host drops the memory (memory_attempts.py)
     protected                 syncing       a checkpoint is overdue
     mirrored, protected       syncing       the disks need a resync, or the replica was dropped
     replicating               disconnected  heartbeats or acks time out
@@ -142,7 +142,7 @@ class PrimaryMachine:
         self._yield = YieldPolicy(policy, last_yield, failed_yield)
         self._earlier_epoch: int | None = None  # epoch of an earlier session's replica that has all released output
         self._logs_memory = False  # the guest's dirty log is enabled, which outlasts an attempt and a session
-        self._has_checkpoint = False  # `acked_epoch` has the guest's memory, which has not been given up since
+        self._has_checkpoint = False  # `acked_epoch` has the guest's memory, which has not been dropped since
         self._memory: MemoryAttempts | None = None  # None: the session has no disk epochs
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
@@ -621,7 +621,7 @@ class PrimaryMachine:
         if not (capturing and self._next.stall.expired(self._now - self.allowance_ns)):
             return
         if self._memory and not self._next.mirrors:
-            self._give_up_memory(self._memory, problems.STALLED)
+            self._drop_memory(self._memory, problems.STALLED)
         else:
             self._abort(problems.STALLED)
 
@@ -782,11 +782,11 @@ class PrimaryMachine:
     def _mirrored_reason(self) -> Problem | None:
         """Why a mirrored guest is not protected. None: it is not meant to be."""
         if refusal := self.memory_refusal:
-            return problems.memory_given_up(refusal)
+            return problems.memory_dropped(refusal)
         return problems.MEMORY_SYNC if self._wants_memory else None
 
     def _follow_mode(self) -> None:
-        """Request the replica of the memory or give it up, as --mode and a switchover require."""
+        """Request the replica of the memory or drop it, as --mode and a switchover require."""
         if (memory := self._memory) is None or self.state not in REPLICATING:
             return
         if self._switchover.awaits_memory and (problem := self.shortfall):
@@ -795,7 +795,7 @@ class PrimaryMachine:
         uses_memory = memory.step is not MemoryStep.OFF or not self._next.mirrors
         uses_memory |= self._logs_memory and self.state is PrimaryState.MIRRORED
         if uses_memory and not (wanted or self._switchover.is_pending):
-            self._give_up_memory(memory, None)
+            self._drop_memory(memory, None)
         settled = memory.step is not MemoryStep.OFF or not any(part.is_stripped for part in self._in_flight)
         if request := memory.request(self._now, wanted=wanted, settled=settled):
             self._emit(request)
@@ -808,9 +808,9 @@ class PrimaryMachine:
             return
         if report.problem:
             if report.problem.code != (memory.refusal and memory.refusal.code):
-                self._emit(e.Alarm(problems.memory_given_up(report.problem)))
+                self._emit(e.Alarm(problems.memory_dropped(report.problem)))
             memory.refused(report.problem, self._now, untried=report.untried)
-            self._give_up_memory(memory, report.problem)
+            self._drop_memory(memory, report.problem)
         elif memory.step is MemoryStep.REQUESTED:
             if memory.refusal and self.state is PrimaryState.MIRRORED:
                 self.reason = problems.MEMORY_SYNC
@@ -822,7 +822,7 @@ class PrimaryMachine:
             else:
                 self._next.start_memory(self._now)
 
-    def _give_up_memory(self, memory: MemoryAttempts, cause: Problem | None) -> None:
+    def _drop_memory(self, memory: MemoryAttempts, cause: Problem | None) -> None:
         """End the attempt, and continue with disk epochs. `cause`: None if the memory is no longer wanted."""
         memory.ended()
         self._has_checkpoint = False
@@ -836,7 +836,7 @@ class PrimaryMachine:
         self._logs_memory &= self._wants_memory
         self._next.end_memory(self._now)
         if self.state in UP_TO_DATE:
-            self._enter(PrimaryState.MIRRORED, cause and problems.memory_given_up(cause))
+            self._enter(PrimaryState.MIRRORED, cause and problems.memory_dropped(cause))
 
     # ------------------------------------------------------------ capturing and sending parts
 
@@ -1138,13 +1138,13 @@ class PrimaryMachine:
         elif (
             waiting_ns + stalled_ns > MEMORY_FRACTION * limit_ns
             and self._memory_delays_output
-            and self._delay_limit.give_up_memory(
+            and self._delay_limit.drop_memory(
                 waiting_ns + stalled_ns, limit_ns, interval_ns, self._now, epoch_ns=self._disk_epoch_ns
             )
         ):
             cause = cause if self._next.suspend.problem else problems.MEMORY_DELAYS_OUTPUT
-            self._emit(e.Alarm(problems.memory_given_up(cause)))
-            self._give_up_memory(self._memory, cause)
+            self._emit(e.Alarm(problems.memory_dropped(cause)))
+            self._drop_memory(self._memory, cause)
         if (pending := self._invalidation) is not None:
             is_late = self._now - pending.began_ns > self.policy.peer_timeout_ns
             if is_late and self._arbiter.can_drop_standby and self.output.buffering:

@@ -4,7 +4,7 @@ Such a session outlasts any number of *attempts* to replicate the memory. Times 
 
     off ──request──► requested ──the replica is ready──► comparing ──its digests arrive──► replicating
      ▲                                                                                         │
-     └───────────── either host gives the memory up, in any of these steps ────────────────────┘
+     └───────────── either host drops the memory, in any of these steps ────────────────────┘
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from checkpointd.util.problem import Problem
 
 RECONNECT_GRACE_NS = 1_000_000_000  # time for a reconnected secondary to send its outstanding acks
 INVALIDATE_FRACTION = 0.9  # of the limit, at which INVALIDATE is sent; the output also waits for the reply
-# Of the limit: the least and the most time for a disk epoch, by which the memory is given up before that. The least
+# Of the limit: the least and the most time for a disk epoch, by which the memory is dropped before that. The least
 # covers a new connection. An ordinary client of a guest that fills its window waits for the 60% that the most leaves.
 MIN_DISK_EPOCH_FRACTION = 0.1
 MAX_DISK_EPOCH_FRACTION = 0.3
@@ -48,7 +48,7 @@ class OutputDelayLimit:
         self._postponed_ns: int | None = None  # the last call of postpone()
         self._protected_ns: int | None = None  # time of the first ack since the limit was last exceeded
         self._backoff: Backoff | None = None
-        self._spared_until_ns = 0  # see give_up_memory()
+        self._spared_until_ns = 0  # see drop_memory()
 
     @property
     def resync_reason(self) -> Problem | None:
@@ -95,7 +95,7 @@ class OutputDelayLimit:
         """
         return self._is_late(waiting_ns, limit_ns, interval_ns, now) and now >= self._spared_until_ns
 
-    def give_up_memory(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int, *, epoch_ns: int) -> bool:
+    def drop_memory(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int, *, epoch_ns: int) -> bool:
         """Return whether only a disk epoch, which is expected to take `epoch_ns`, could still release the output in
         time. If so, is_exceeded() leaves it that time, even if a blocked suspend has made this decision late.
         """

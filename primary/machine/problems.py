@@ -88,7 +88,7 @@ def peer_without_memory(code: ProblemCode, cause: str) -> Problem:
     return Problem(code, f"The guest is unprotected, and the primary keeps retrying. {cause}")
 
 
-def memory_given_up(cause: Problem) -> Problem:
+def memory_dropped(cause: Problem) -> Problem:
     return _extended(cause, "The guest is mirrored until its memory is synced again, so a failover would reboot it.")
 
 

@@ -564,7 +564,7 @@ class SecondaryMachine(MachineState):
             self._report_memory(report)
 
     def _drop_memory(self, cause: Problem) -> bool:
-        """Give up the replica's memory, and keep its disks for a boot. Return False if that is not possible: the
+        """Drop the replica's memory, and keep its disks for a boot. Return False if that is not possible: the
         session has no disk epochs, a secondary VM is ahead of the disks, or a planned move needs the memory.
         """
         session = self.session

@@ -105,7 +105,7 @@ def test_standby_stores_the_mode_for_the_reverse_direction(pair: Pair) -> None:
     until(lambda: records.peer_mode(guest.info.uuid) is None, "the new mode")
 
 
-def test_stalled_pages_give_up_only_the_memory(pair: Pair) -> None:
+def test_stalled_pages_drop_only_the_memory(pair: Pair) -> None:
     guest, secondary, engine = pair.protected(disk=DISK, max_output_delay=ON_REQUEST_NS, peer_timeout=NEVER_NS)
     states = len(engine.states)
     engine.gate.hold(lambda header: header.kind is Kind.CONTEXT)

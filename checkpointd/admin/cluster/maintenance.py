@@ -342,7 +342,7 @@ def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool
         can_start = guest.host != host.name and guest.host in guest.copies
         return f"{guest.name} is stopped, and can start on {guest.host}." if can_start and not protected else None
     if has_left and guest.is_at_level:
-        return f"{guest.name} is {guest.state} by {guest.standby}."
+        return f"{guest.name} is {guest.level} by {guest.standby}."
     if has_left and not protected and survey.is_running(guest.uuid):
         return f"{guest.name} runs on {guest.host}, unprotected."
     return None

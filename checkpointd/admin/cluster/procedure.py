@@ -147,7 +147,7 @@ class Procedure:
         for survey in self._surveys("The guest is not protected yet"):
             guest = survey.guest(uuid)
             if guest.is_at_level:
-                self._output.line(f"{guest.name} is {guest.state} by {guest.standby}.")
+                self._output.line(f"{guest.name} is {guest.level} by {guest.standby}.")
                 break
             if self._stays_unprotected(survey, uuid) or guest.state is GuestState.STOPPED:
                 is_exposed = guest.state not in (GuestState.BLOCKED, GuestState.MIRRORED)

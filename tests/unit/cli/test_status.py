@@ -45,7 +45,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import LocalGuest
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.primary.machine.exit_status import ExitStatus
-from checkpointd.primary.machine.problems import memory_given_up
+from checkpointd.primary.machine.problems import memory_dropped
 from checkpointd.secondary.guest.status import primary_stuck
 from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
@@ -575,7 +575,7 @@ def test_wait_ends_when_the_primary_is_protected(fake: FakeDaemons, run: Run, mo
     assert len(polls) == 3
 
 
-MEMORY_REFUSED = memory_given_up(Problem("insufficient-memory", "The standby has too little memory."))
+MEMORY_REFUSED = memory_dropped(Problem("insufficient-memory", "The standby has too little memory."))
 
 
 def mirror(fake: FakeDaemons, roles: str, mode: str, reason: Problem | None = None) -> None:

@@ -17,7 +17,7 @@ from checkpointd.primary.machine.window import MIRRORED_PART_NS
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, reason_code
 
-NO_ROOM = Problem("replica-unavailable", "There is no room.")
+NO_SPACE = Problem("replica-unavailable", "There is no space.")
 LIMIT = BASE.max_output_delay_ns
 
 
@@ -104,7 +104,7 @@ def test_output_of_a_disk_epoch_is_released_only_at_its_ack() -> None:
 def test_mode_disks_between_two_attempts_disables_the_dirty_log_once() -> None:
     session = Session().protect()
     session.acks = False  # so that no attempt follows
-    session.feed(e.MemoryReported(session.attempt, problem=NO_ROOM))
+    session.feed(e.MemoryReported(session.attempt, problem=NO_SPACE))
     session.feed(e.PolicyChanged(replace(session.machine.policy, replicates_memory=False)))
     session.run()
     assert [step.for_good for step in of_kind(e.EndMemorySync, session.steps)] == [False, True]
@@ -168,13 +168,13 @@ def test_refused_memory_is_requested_again_at_growing_intervals() -> None:
     while len(times) < 4:
         times.append(session.now)
         attempt = session.attempt
-        session.feed(e.MemoryReported(attempt, problem=NO_ROOM))
+        session.feed(e.MemoryReported(attempt, problem=NO_SPACE))
         while session.attempt == attempt:
             session.run(50 * MS)
         assert session.machine.state is PrimaryState.MIRRORED
     assert [round((b - a) / FIRST_RETRY_NS) for a, b in pairwise(times)] == [0, 1, 2]
     assert len(of_kind(e.Alarm, session.steps)) == 1
-    assert session.machine.memory_refusal == NO_ROOM
+    assert session.machine.memory_refusal == NO_SPACE
     session.results[e.Precopy] = e.Staged(0, 0, left=1 << 23, first_pass=True)
     session.feed(e.MemoryReported(session.attempt))
     assert (session.machine.memory_refusal, reason_code(session.machine)) == (None, "memory-sync")
@@ -185,7 +185,7 @@ def test_memory_that_does_not_fit_is_requested_again_without_a_backoff() -> None
     session.run()
     for _ in range(8):
         attempt = session.attempt
-        session.feed(e.MemoryReported(attempt, problem=NO_ROOM, untried=True))
+        session.feed(e.MemoryReported(attempt, problem=NO_SPACE, untried=True))
         session.run(FIRST_RETRY_NS + 50 * MS)
         assert session.attempt == attempt + 1
 
@@ -196,16 +196,16 @@ def test_checkpoint_that_is_acked_as_a_disk_epoch_releases_output_only_once_the_
     first, *_ = of_kind(e.SendPart, session.run())
     ack = e.Acked(first.epoch, first.part, disks_only=True)
     assert e.ReleaseOutput not in kinds(session.feed(ack))
-    session.feed(e.MemoryReported(session.attempt, problem=NO_ROOM))
+    session.feed(e.MemoryReported(session.attempt, problem=NO_SPACE))
     assert e.ReleaseOutput in kinds(session.feed(ack))
     assert session.machine.state is PrimaryState.MIRRORED
 
 
 def test_report_on_an_earlier_attempt_is_ignored() -> None:
     session = Session().protect()
-    session.feed(e.MemoryReported(1, problem=NO_ROOM))
+    session.feed(e.MemoryReported(1, problem=NO_SPACE))
     session.protect()
-    assert session.feed(e.MemoryReported(1, problem=NO_ROOM)) == []
+    assert session.feed(e.MemoryReported(1, problem=NO_SPACE)) == []
     assert session.machine.state is PrimaryState.PROTECTED
 
 
@@ -224,9 +224,9 @@ def test_switchover_syncs_the_memory_and_a_refusal_cancels_it() -> None:
     session.run()
     session.feed(e.SwitchoverRequested())
     assert e.SendSwitchoverRequest not in kinds(session.run())
-    session.feed(e.MemoryReported(session.attempt, problem=NO_ROOM))
+    session.feed(e.MemoryReported(session.attempt, problem=NO_SPACE))
     assert not session.machine.switching
-    assert NO_ROOM.message in str(session.machine.switchover_problem)
+    assert NO_SPACE.message in str(session.machine.switchover_problem)
     session.feed(e.SwitchoverRequested())
     assert e.SendSwitchoverRequest in kinds(session.protect().steps)
 
@@ -240,7 +240,7 @@ def test_earlier_release_gets_checkpoints_in_any_mode(replicates_memory: bool) -
 
 
 def test_earlier_release_is_refused_if_the_memory_cannot_be_replicated() -> None:
-    session = Session(mirrors=False, replicates_memory=False, memory_problem=NO_ROOM)
+    session = Session(mirrors=False, replicates_memory=False, memory_problem=NO_SPACE)
     assert session.machine.state is PrimaryState.STOPPING
     assert "Upgrade checkpointd" in str(session.machine.reason)
 

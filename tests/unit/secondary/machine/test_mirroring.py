@@ -22,7 +22,7 @@ from tests.support.rigs.secondary_machine import (
     win_claim,
 )
 
-NO_ROOM = Problem("replica-unavailable", "There is no room.")
+NO_SPACE = Problem("replica-unavailable", "There is no space.")
 
 
 def disk_epoch(epoch: int, **more) -> ev.PartComplete:
@@ -74,8 +74,8 @@ def test_trial_epoch_after_a_replica_invalidates_it() -> None:
     "fault",
     [
         [final(3), committed(3, 5)],
-        [ev.MemoryDamaged(NO_ROOM)],
-        [disk_epoch(3, memory=MemoryReport(1, problem=NO_ROOM)), committed(3)],
+        [ev.MemoryDamaged(NO_SPACE)],
+        [disk_epoch(3, memory=MemoryReport(1, problem=NO_SPACE)), committed(3)],
     ],
     ids=["audit", "damage", "admission"],
 )
@@ -96,8 +96,8 @@ def test_each_attempt_opens_the_memory_once() -> None:
     assert feed(secondary, ev.MemoryRequested(1, 2, True)) == []
     assert feed(secondary, ev.MemoryRequested(1, 1, True)) == []
     assert feed(secondary, ev.MemoryOpened(1, MemoryReport(1))) == []
-    refusal = ev.SendMemoryReport(MemoryReport(3, problem=NO_ROOM, untried=True))
-    assert feed(secondary, ev.MemoryRequested(1, 3, True, NO_ROOM)) == [refusal]
+    refusal = ev.SendMemoryReport(MemoryReport(3, problem=NO_SPACE, untried=True))
+    assert feed(secondary, ev.MemoryRequested(1, 3, True, NO_SPACE)) == [refusal]
 
 
 def test_checkpoint_is_freed_only_after_a_disk_epoch_has_replaced_it() -> None:
