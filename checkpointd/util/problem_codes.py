@@ -174,7 +174,7 @@ ProblemCode: TypeAlias = (
         "unsafe-disk", "unsafe-output", "unsafe-no-fencing", "unsafe-untested-xen", "failpoint-armed",
     ], "Unsafe option is enabled"]
     | Annotated[Literal["config-invalid"], "Configuration file is invalid"]
-    | Annotated[Literal["reload-failed", "restart-pending"], "Changed option is not in effect"]
+    | Annotated[Literal["reload-failed", "restart-pending", "mirroring-unavailable"], "Changed option is not in effect"]
     | Annotated[Literal[
         "shared-link", "link-unknown", "no-secondary", "no-keys", "suspend-not-advertised", "possible-network-disk",
         "map-count-limit", "policer-burst", "outdated-driver", "autostart", "no-peer-fence", "fence-untested",

@@ -675,6 +675,8 @@ class PrimaryMachine:
             self._next.start_mirroring(keeps_checkpoint=keeps_checkpoint, on_trial=not event.has_replica)
             self._follow_mode()
             return
+        if not self.policy.replicates_memory:
+            self._emit(e.Warn(problems.mirroring_unavailable(has_disks=self.policy.disks)))
         self._emit(e.StartFullSync(peer_empty=not event.has_image))
         self._logs_memory = True
         if event.has_image:

@@ -92,6 +92,12 @@ def memory_dropped(cause: Problem) -> Problem:
     return _extended(cause, "The guest is mirrored until its memory is synced again, so a failover would reboot it.")
 
 
+def mirroring_unavailable(*, has_disks: bool) -> Problem:
+    cause = "the secondary's release cannot mirror a guest" if has_disks else "the guest has no replicated disks"
+    hint = "Upgrade checkpointd on the secondary's host." if has_disks else "Remove that option."
+    return _caused("mirroring-unavailable", "--mode disks has no effect", cause, "Checkpoints are taken instead.", hint)
+
+
 def mirroring_unsupported(cause: Problem) -> Problem:
     return _extended(cause, "The secondary's release cannot mirror a guest.", "Upgrade checkpointd on that host.")
 

@@ -25,7 +25,7 @@ class Session:
     """A machine whose captures succeed at once, and whose secondary acknowledges each part while `acks` is set."""
 
     def __init__(self, *, has_replica: bool = False, has_memory: bool = False, mirrors: bool = True, **changes) -> None:
-        policy = replace(BASE, disks=True, **changes)
+        policy = replace(BASE, **{"disks": True, **changes})
         self.machine = MachineWithGuest(policy, PairOwnerArbiter(), 1, 0, buffering=has_replica, replicated=has_replica)
         self.now, self.acks, self.closed = 0, True, 0
         self.results: dict[type, e.PrimaryEvent] = {}  # they replace the successful ones, by instruction
@@ -237,6 +237,13 @@ def test_earlier_release_gets_checkpoints_in_any_mode(replicates_memory: bool) -
     session.run()
     assert session.machine.state is PrimaryState.PROTECTED
     assert not {e.CaptureDiskEpoch, e.SendMemoryRequest} & set(kinds(session.steps))
+
+
+@pytest.mark.parametrize(("disks", "cause"), [(True, "the secondary's release"), (False, "no replicated disks")])
+def test_mode_that_cannot_apply_is_reported_with_its_cause(disks: bool, cause: str) -> None:
+    (warning,) = of_kind(e.Warn, Session(mirrors=False, replicates_memory=False, disks=disks).steps)
+    assert cause in warning.problem.message
+    assert of_kind(e.Warn, Session(mirrors=False, disks=disks).steps) == []
 
 
 def test_earlier_release_is_refused_if_the_memory_cannot_be_replicated() -> None:
