@@ -18,10 +18,14 @@ SCHEDULES = 1000  # at most; the rarest bug shows in about one of 200
 STALE = "two copies|lost write|output commit"
 # Seeds that have shown the rarer bugs. They only save time: if one no longer does, the search continues.
 FIRST_SEEDS: dict[object, int] = {
-    bugs.boot_without_querying_the_peer: 132,
-    bugs.forget_claim_at_restart: 125,
-    bugs.claim_without_standby_and_term: 86,
-    bugs.throttle_without_a_timeout: 44,
+    bugs.release_output_when_the_secondary_times_out: 79,
+    bugs.take_the_guest_back_without_a_reply: 149,
+    bugs.forget_claim_at_restart: 115,
+    bugs.claim_without_standby_and_term: 103,
+    bugs.take_back_after_a_timeout: 14,
+    bugs.take_a_disk_epoch_for_a_checkpoint: 185,
+    bugs.throttle_without_a_timeout: 60,
+    bugs.resume_a_throttled_guest_after_its_last_epoch: 20,
 }
 
 

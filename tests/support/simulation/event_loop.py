@@ -30,7 +30,9 @@ def require(condition: object, violation: str) -> None:
 
 class EventLoop:
     def __init__(self, seed: int) -> None:
-        self.rng = random.Random(seed)
+        self.rng = random.Random(seed)  # for timing
+        # For faults and commands. It is separate, so that a seed keeps its faults when the product's steps change.
+        self.schedule_rng = random.Random(f"schedule {seed}")
         self.now = START_NS
         self.numbers = itertools.count(1)  # unique, for writes, sessions, connections and domains
         self.history: list[str] = []  # what a client or an operator can observe

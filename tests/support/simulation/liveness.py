@@ -153,7 +153,7 @@ def explore(mode: str, seed: int) -> tuple[World, str]:
     them, and wait for protection. Returns the world and the outcome. Raises as schedules.explore() does.
     """
     world = create(MODES[mode], seed)
-    rng, faults, repairs, levels = world.rng, FAULTS[mode], [], random.Random(f"levels {seed}")
+    rng, faults, repairs, levels = world.schedule_rng, FAULTS[mode], [], random.Random(f"levels {seed}")
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation liveness {mode} {seed}"):
         apply_all(world, "on-peer-loss fence" if isinstance(world, Pair) else "")
         apply_all(world, rng.choice(BEGINNINGS))

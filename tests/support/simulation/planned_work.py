@@ -56,10 +56,10 @@ def _check_exposures(site: Site) -> None:
 
 
 def _operate(site: Site, operation: str, name: str) -> None:
-    host, guest = site.hosts[name], site.rng.choice(site.guests)
+    host, guest = site.hosts[name], site.schedule_rng.choice(site.guests)
     match operation:
         case "reboot":
-            site.reboot(name, site.rng.choice(REBOOTS))
+            site.reboot(name, site.schedule_rng.choice(REBOOTS))
             site.run(5)  # until `status` shows it as up
         case "drain":
             site.drain(name)
@@ -78,8 +78,8 @@ def _operate(site: Site, operation: str, name: str) -> None:
 
 
 def _pause(site: Site) -> None:
-    if site.rng.random() < 0.5:  # most steps of a move take a second, so aim at them
-        steps = len(site.trace) + site.rng.randrange(1, 40)
+    if site.schedule_rng.random() < 0.5:  # most steps of a move take a second, so aim at them
+        steps = len(site.trace) + site.schedule_rng.randrange(1, 40)
         site.run(PAUSES[-1], until=lambda: len(site.trace) >= steps)
     else:
-        site.run(site.rng.choice(PAUSES))
+        site.run(site.schedule_rng.choice(PAUSES))

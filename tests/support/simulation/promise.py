@@ -161,7 +161,7 @@ def play_round(mode: str, seed: int, victim: str, faults: str = "") -> tuple[Wor
     level = GuestState.MIRRORED if seed % DISKS_EVERY == DISKS_EVERY - 1 else GuestState.PROTECTED
     world = MODES[mode].create(seed, "mode disks" if level is GuestState.MIRRORED else "")
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation promise {mode} {seed}"):
-        apply_all(world, world.rng.choice(MODES[mode].configurations))
+        apply_all(world, world.schedule_rng.choice(MODES[mode].configurations))
         if mode == "cluster":
             world.apply(f"etcd-members {MEMBERS[seed % len(MEMBERS)]}")
         require(_await_report(world, level, DETECTION), f"liveness: a healthy guest is not reported as {level}")
@@ -180,7 +180,7 @@ def play_round(mode: str, seed: int, victim: str, faults: str = "") -> tuple[Wor
 
 def _inject(world: World, faults: tuple[Fault, ...]) -> float:
     """Schedule up to three faults, each of which lasts, ends or flaps. Return the seconds until the last change."""
-    rng, last = world.rng, 0.0
+    rng, last = world.schedule_rng, 0.0
     for host in world.hosts:
         host.probe_interval = rng.uniform(0, PROBE_DELAY)
     for fault in rng.choices(faults, [fault.weight for fault in faults], k=rng.randint(1, 3)):

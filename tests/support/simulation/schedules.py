@@ -154,7 +154,7 @@ def explore(name: str, seed: int) -> World:
     """
     mode = SCHEDULES[name]
     world = create(mode, seed)
-    rng, reloads, levels = world.rng, random.Random(f"reloads {seed}"), random.Random(f"levels {seed}")
+    rng, reloads, levels = world.schedule_rng, random.Random(f"reloads {seed}"), random.Random(f"levels {seed}")
     loads = random.Random(f"loads {seed}") if seed % BUSY_EVERY == 0 else None
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation replay {name} {seed}"):
         apply_all(world, rng.choice(mode.configurations))
@@ -177,7 +177,7 @@ def explore(name: str, seed: int) -> World:
 
 def inject(world: World, fault: Fault) -> None:
     """Apply a fault, and schedule its repair."""
-    fields, rng = draw(world), world.rng
+    fields, rng = draw(world), world.schedule_rng
     apply_all(world, fault.commands.format_map(fields))
     duration = rng.choice(PAUSES[2:]) * rng.choice((1, 1, 3))
     world.after(duration, partial(apply_all, world, fault.repair.format_map(fields)))
@@ -189,7 +189,7 @@ def apply_all(world: World, commands: str) -> None:
 
 
 def draw(world: World) -> dict[str, object]:
-    rng, hosts = world.rng, world.hosts
+    rng, hosts = world.schedule_rng, world.hosts
     host = rng.choices(hosts, [3 if each.domain or each.promotable_replica() else 1 for each in hosts])[0]
     other = rng.choice([each for each in hosts if each is not host])
     channels = " ".join(each for each in world.CHANNELS if rng.random() < 0.5)  # none: all
@@ -208,11 +208,11 @@ def draw(world: World) -> dict[str, object]:
 
 def pause(world: World) -> None:
     """Run until the next fault is due."""
-    if world.rng.random() < 0.5:  # most steps of the protocol take milliseconds, so aim at them
-        steps = len(world.trace) + world.rng.randrange(1, 10)
+    if world.schedule_rng.random() < 0.5:  # most steps of the protocol take milliseconds, so aim at them
+        steps = len(world.trace) + world.schedule_rng.randrange(1, 10)
         world.run(6, until=lambda: len(world.trace) >= steps)
     else:
-        seconds = world.rng.choice(PAUSES)
+        seconds = world.schedule_rng.choice(PAUSES)
         world.run(min(seconds, STABLE))
         if seconds > STABLE and not world.is_protected():  # undisturbed epochs cost the most, and show nothing
             world.run(seconds - STABLE)

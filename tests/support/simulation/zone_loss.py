@@ -38,7 +38,7 @@ def check_round(seed: int) -> Counter[str]:
 
 
 def _play(seed: int, lost: str) -> bool:
-    world, rng = Cluster(seed), random.Random(seed)  # the world also draws for the product's timing
+    world, rng = Cluster(seed), random.Random(seed)
     with world.reporting(f"Seed {seed}, with the loss of the zone {lost}."):
         zones = dict(zip(MACHINES, rng.choice(LAYOUTS), strict=True))
         world.apply(f"etcd-members {rng.choice((*MEMBERS, 'w x y', 'a b c w x y'))}")
