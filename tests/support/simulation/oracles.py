@@ -42,7 +42,7 @@ class Oracles:
         # What a newer copy had when a rolled-back one was booted. It must stay until an operator discards it.
         self.abandoned: Data | None = None
         self._acknowledged: Data = ()
-        self._checkpoint: Data = ()  # the last one that a standby has acknowledged
+        self._checkpoints: dict[Host, Data] = {}  # the last one that each standby has acknowledged
         self._server: Host | None = None  # sent the last new reply
         self._term = 0  # on that host's stable storage at the time
         self._replied_ns: int | None = None  # None: an outage has been published
@@ -74,8 +74,8 @@ class Oracles:
         """Restart the time limit of a suspension, because it begins or a part is acknowledged."""
         self._progress_ns[host] = self._world.now
 
-    def on_checkpoint(self, memory: Data) -> None:
-        self._checkpoint = memory
+    def on_checkpoint(self, standby: Host, memory: Data) -> None:
+        self._checkpoints[standby] = memory
 
     def on_run(self, host: Host, memory: Data | None) -> None:
         """Check a domain that starts or is unpaused. `memory` None: its copy is blank or partly overwritten."""
@@ -100,7 +100,8 @@ class Oracles:
                 is_durable = other.disk is not None and contains(other.disk, data)
                 require(is_durable, f"durability: a power failure of {other} would lose a confirmed write")
         if host.engine and host.engine.reports_protected:
-            require(contains(self._checkpoint, data), f"level: {host} reports `protected`, and has no checkpoint")
+            checkpoint = self._checkpoints.get(host.engine.peer_process.host, ())
+            require(contains(checkpoint, data), f"level: {host} reports `protected`, and has no checkpoint")
         term, moved = host.store.durable.term, self._server not in (None, host)
         if moved:
             require(term > self._term, f"term: {host} replies in term {term}, after {self._server} in {self._term}")

@@ -319,7 +319,7 @@ class Secondary(Process):
                 if not last.trial:
                     self.acked, self.has_checkpoint = last.data, is_checkpoint
                 if is_checkpoint:
-                    oracles.on_checkpoint(last.data)
+                    oracles.on_checkpoint(self.host, last.data)
                 self.replica_thread.submit(lambda: self._commit(last, is_checkpoint=is_checkpoint))
                 if write_ahead:
                     self.replica_thread.submit(lambda: self._write_ahead(epoch))
