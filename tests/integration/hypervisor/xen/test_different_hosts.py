@@ -113,13 +113,13 @@ def test_pair_guest_is_unprotected_with_a_qemu_without_its_machine(xen_pair: Hos
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", [("pvh", OLDER, NEWER)], indirect=True)
-def test_cluster_guest_that_boots_on_the_newer_cpu_is_unprotected_until_it_is_configured(cluster: Hosts) -> None:
+def test_cluster_guest_that_boots_on_the_newer_cpu_is_only_mirrored_until_it_is_configured(cluster: Hosts) -> None:
     a, b = cluster
     a.run("protect", "web")
     a.run("stop", "web", "--force")
     a.run("switchover", "web", "--to", "b")
     a.start("start", "start", "web")  # it keeps waiting for the protection
-    paste(await_cause(a, r"a\s+cannot\s+be\s+the\s+standby"), b)
+    paste(await_cause(a, r"(?s)mirrored.*CPU"), b)
     b.write()
     assert "is protected by a" in b.run("configure", "web", str(b.config), "--restart")
     value = b.write()
@@ -136,7 +136,7 @@ def test_cluster_guest_keeps_its_cpu_in_a_switchover_but_not_in_a_reboot(cluster
     a.run("protect", "web")
     assert "is protected by a" in a.run("switchover", "web")
     b.xen.xc_domain_shutdown(None, b.domid, 1)  # SHUTDOWN_reboot
-    assert SETTING.search(await_cause(a, r"a\s+cannot\s+be\s+the\s+standby"))
+    assert SETTING.search(await_cause(a, r"(?s)mirrored.*CPU"))
     b.write()
     # A new domain gets the CPU of its host.
     a.run("stop", "web", "--force")
