@@ -850,12 +850,17 @@ class PrimaryMachine:
         because it discards the write log records from which they are sent.
         """
         ends_full_sync = not self._has_checkpoint and self._next.phase is CapturePhase.CHECKPOINT
-        if ends_full_sync and self._next.mirrors:  # a busy guest always has a disk epoch in flight
-            ends_full_sync = any(part.has_memory for part in self._in_flight)
-        awaits_acks = len(self._in_flight) and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
+        awaits_acks = len(self._in_flight) and (
+            self._next.starts_resync or (ends_full_sync and self._sync_awaits_acks) or self._last_epoch_due
+        )
         if self.state not in REPLICATING or self._capture_stopped or awaits_acks:
             return None
         return self._in_flight.free_arena
+
+    @property
+    def _sync_awaits_acks(self) -> bool:
+        """Whether a part of a sync is in flight. Disk epochs do not count, because a busy guest always has one."""
+        return any(part.has_memory or not self._next.mirrors for part in self._in_flight)
 
     @property
     def _disk_epoch_at(self) -> int:
@@ -888,7 +893,7 @@ class PrimaryMachine:
         """
         in_sync = self.sync_may_wait
         if in_sync and self.policy.buffers_output:
-            self._next.postpone_checkpoint(acks_are_late=self._acks_are_late)
+            self._next.postpone_checkpoint(acks_are_late=self._acks_are_late, awaits_acks=self._sync_awaits_acks)
         if not (self._delay_limit.is_postponed(self._now) and self._awaits_checkpoint):
             self.flow.check_suspension(self._now, in_sync=in_sync)
         if in_sync:

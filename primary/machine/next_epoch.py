@@ -161,17 +161,18 @@ class NextEpoch:
         can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
         return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
 
-    def postpone_checkpoint(self, *, acks_are_late: bool) -> None:
+    def postpone_checkpoint(self, *, acks_are_late: bool, awaits_acks: bool) -> None:
         """Go back to pre-copy if the checkpoint that ends a sync is unlikely to be acked within --max-output-delay.
 
         Pre-copy ends before its last parts are acked, and so with an outdated window. `acks_are_late`: the secondary is
-        too slow even for a small epoch. After MAX_POSTPONEMENTS the checkpoint is taken, because it may succeed.
+        too slow even for a small epoch. `awaits_acks`: parts are in flight for which the checkpoint waits. After
+        MAX_POSTPONEMENTS the checkpoint is taken, because it may succeed.
         """
         flow = self.flow
-        is_next = self.phase is CapturePhase.CHECKPOINT and (flow.is_full or not flow.window.parts)
+        is_next = self.phase is CapturePhase.CHECKPOINT and (flow.is_full or not awaits_acks)
         if not is_next or self.suspend.retry_at is not None or not self._postponements_left:
             return
-        if flow.has_converged_early or (acks_are_late and not flow.window.parts):
+        if flow.has_converged_early or (acks_are_late and not awaits_acks):
             self.phase = CapturePhase.PRECOPY
             self._postponements_left -= 1
             flow.interrupt()

@@ -204,7 +204,7 @@ def test_guest_that_is_too_fast_for_its_link_is_served_and_reported_with_both_ra
     site.write()
     until(lambda: "The guest needs about" in site.primary.text(), "the warning")
     (guest,) = status_of(LocalFacts.read("a", site.rig.run_dir, site.rig.directory / "state"), None).guests
-    assert guest.state is GuestState.UNPROTECTED
+    assert guest.state is GuestState.MIRRORED
     rates = re.search(r"needs about [\d.]+[KM]iB/s .* gets (\d+)KiB/s", str(guest.detail))
     assert rates, guest.detail
     assert 0 < int(rates[1]) < 2 * 125

@@ -12,7 +12,6 @@ from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.memory_attempts import FIRST_RETRY_NS
 from checkpointd.primary.machine.policy import COMPARE_NS
-from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.window import MIRRORED_PART_NS
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, reason_code
@@ -29,6 +28,7 @@ class Session:
         self.machine = MachineWithGuest(policy, PairOwnerArbiter(), 1, 0, buffering=has_replica, replicated=has_replica)
         self.now, self.acks, self.closed = 0, True, 0
         self.results: dict[type, e.PrimaryEvent] = {}  # they replace the successful ones, by instruction
+        self.capture_precopy = iter(())  # the pages of the next pre-copy parts, and those that each leaves
         self.steps: list[e.Instruction] = []
         replica = {"has_replica": has_replica, "has_memory": has_memory, "replica_epoch": 1 if has_replica else None}
         self.feed(e.HelloAcked(same_process=False, has_image=False, mirrors=mirrors, **replica))
@@ -47,8 +47,11 @@ class Session:
 
     def _capture(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:
-            case e.CaptureDisks() | e.Precopy():
+            case e.CaptureDisks():
                 return e.Staged(step.arena, 0)
+            case e.Precopy():
+                pages, left = next(self.capture_precopy, (0, 0))
+                return e.Staged(step.arena, pages, left=left)
             case e.CaptureDiskEpoch(trial=True):
                 return e.DiskEpochStaged(step.arena)
             case e.CaptureDiskEpoch():
@@ -115,6 +118,21 @@ def test_mode_disks_declines_the_memory() -> None:
     session.run(2000 * MS)
     assert (session.machine.state, session.machine.reason) == (PrimaryState.MIRRORED, None)
     assert not any(step.wanted for step in of_kind(e.SendMemoryRequest, session.steps))
+
+
+@pytest.mark.parametrize("disk_epoch_in_flight", [False, True])
+def test_checkpoint_is_not_taken_with_more_pages_than_the_link_has_been_tried_with(disk_epoch_in_flight: bool) -> None:
+    session = Session(arena_pages=4096)
+    session.run()
+    session.acks, first = False, len(session.steps)
+    session.capture_precopy = iter([(4, 600)])  # fewer than a window at the assumed speed, so pre-copy converges
+    (part,) = of_kind(e.SendPart, session.feed(e.MemoryReported(session.attempt)))
+    if disk_epoch_in_flight:
+        assert e.CaptureDiskEpoch in kinds(session.run(150 * MS))  # too short to count as a slow part
+    session.capture_precopy = iter([(16, 600)] * 9)
+    session.feed(e.Acked(part.epoch, part.part))
+    session.run()
+    assert e.Checkpoint not in kinds(session.steps[first:])
 
 
 def test_first_checkpoint_ends_the_disk_epochs() -> None:
