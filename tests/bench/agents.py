@@ -47,10 +47,10 @@ _AGENT = """
 import sys
 from pathlib import Path
 from checkpointd.cli.main import main
-from checkpointd.cluster.local import resource_manager
+from checkpointd.cluster.local import local_host
 from tests.support.fakes.local_host import FakeLocalHost
 
-resource_manager.LocalHost = lambda host, **_: FakeLocalHost(host.id, lambda: Path(sys.argv[1]).read_text().split())
+local_host.LocalHost = lambda host, **_: FakeLocalHost(host.id, lambda: Path(sys.argv[1]).read_text().split())
 sys.exit(main(["agent", "--no-metrics", "--log-level=error", "--timeout-factor=10", *sys.argv[2:]]))
 """
 

@@ -63,7 +63,7 @@ from checkpointd.wire.rate_limit import source_of
 
 if TYPE_CHECKING:
     from checkpointd.cluster.agent.metrics import AgentMetrics
-    from checkpointd.cluster.local.resource_manager import LocalHost
+    from checkpointd.cluster.local.local_host import LocalHost
     from checkpointd.cluster.store import ClusterStore
     from checkpointd.daemon.agent_wake import WakeListener
     from checkpointd.daemon.config import AgentOptions
@@ -664,7 +664,7 @@ class Agent(Closing):
         if poll.obstacle is problems.AGENT_HUNG and self._snapshot.own:  # the agent's thread cannot wake them
             self._notify(self._peers)
         try:
-            report = self._local.observe(self._cache.state, poll)
+            report = self._local.observer.observe(self._cache.state, poll)
         except (CheckpointdError, OSError) as error:
             self._log_once("observe", f"The agent does nothing until it can observe this host. {error}")
             self._post(self._on_observed, began, None)
@@ -741,7 +741,7 @@ class Agent(Closing):
     def _ensure_secondary(self) -> None:
         if self._has_left():
             return  # `cluster leave` has stopped it
-        problem = self._local.ensure_secondary(may_restart=self._quorum)
+        problem = self._local.daemons.ensure_secondary(may_restart=self._quorum)
         self._log_once("secondary", str(problem) if problem else None)
 
     # ------------------------------------------------------------ actions
@@ -788,10 +788,10 @@ class Agent(Closing):
             case a.Freeze():
                 self._store.freeze(action.reason)
             case a.PrepareStandby(_, spec, host):
-                sparse = self._local.sparse_disks(spec.info)
+                sparse = self._local.requests.sparse_disks(spec.info)
                 return self._client.call(host, requests.PrepareStandby(spec, self._host, sparse))
             case _:
-                return self._local.execute(action)
+                return self._local.executor.execute(action)
         return None
 
     def _on_cas_result(self, cas: a.CompareAndSwap, found: TermRecord) -> None:

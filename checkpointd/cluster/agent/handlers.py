@@ -27,7 +27,7 @@ from checkpointd.util.errors import CheckpointdError, ClusterError, StateError
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
-    from checkpointd.cluster.local.resource_manager import LocalHost
+    from checkpointd.cluster.local.local_host import LocalHost
     from checkpointd.daemon.config import AgentOptions
 
 STATUS_TIMEOUT: Final = 1.0  # s for the daemons; less than `checkpointd status` waits for the agent
@@ -50,20 +50,20 @@ class BlockingHandlers:
             requests.History: self.history,
             requests.RunCommand: self.run_command,
             requests.CachedState: self._state,
-            requests.SparseDisks: lambda info: local.sparse_disks(info),
-            requests.PrepareStandby: lambda spec, owner, sparse: local.prepare_standby(
+            requests.SparseDisks: lambda info: local.requests.sparse_disks(info),
+            requests.PrepareStandby: lambda spec, owner, sparse: local.requests.prepare_standby(
                 spec, owner, sparse, [*self._cpus().values()]
             ),
-            requests.CheckStandby: lambda spec, owner, sparse, source=None: local.check_standby(
+            requests.CheckStandby: lambda spec, owner, sparse, source=None: local.requests.check_standby(
                 spec, owner, sparse, source, [*self._cpus().values()]
             ),
-            requests.PlanConversion: lambda **plan: local.plan_conversion(
+            requests.PlanConversion: lambda **plan: local.requests.plan_conversion(
                 requests.PlanConversion(**plan), self._cpus()
             ),
-            requests.Convert: lambda **request: local.convert(requests.Convert(**request), self._cpus()),
+            requests.Convert: lambda **request: local.requests.convert(requests.Convert(**request), self._cpus()),
             requests.ConvertWithProbe: self._convert_with_probe,
             requests.ReportProbe: self._report_probe,
-            requests.DescribeGuest: lambda name: local.describe_guest(name),
+            requests.DescribeGuest: lambda name: local.requests.describe_guest(name),
             requests.Redefine: lambda spec, edit: redefine(local.hypervisor, local.records, spec, edit),
             requests.CheckAddedDisks: lambda old, new: check_added_disks(
                 local.hypervisor, local.records, old, new, local.name
@@ -72,11 +72,11 @@ class BlockingHandlers:
                 local.hypervisor, local.records, info, added, local.name
             ),
             requests.CheckColo: lambda info: local.hypervisor.check_colo(info),
-            requests.CheckOptions: lambda uuid, options: local.check_options(uuid, options),
+            requests.CheckOptions: lambda uuid, options: local.daemons.check_options(uuid, options),
             requests.ReadPairState: lambda uuid: pair_state(local.records.load(uuid)),
-            requests.SampleReplica: lambda uuid: local.sample_replica(uuid),
-            requests.ReadCopy: lambda uuid, extents: local.read_copy(uuid, extents),
-            requests.PurgeVolumes: lambda uuid, source: local.purge_volumes(uuid, source),
+            requests.SampleReplica: lambda uuid: local.requests.sample_replica(uuid),
+            requests.ReadCopy: lambda uuid, extents: local.requests.read_copy(uuid, extents),
+            requests.PurgeVolumes: lambda uuid, source: local.requests.purge_volumes(uuid, source),
         }
 
     def _cpus(self) -> dict[str, CpuPolicy]:
@@ -87,7 +87,7 @@ class BlockingHandlers:
             return self._probe_passed.setdefault(token, threading.Event()).is_set()
 
         try:
-            return self._local.convert(convert, self._cpus(), has_passed)
+            return self._local.requests.convert(convert, self._cpus(), has_passed)
         finally:
             self._probe_passed.pop(token, None)
 

@@ -123,7 +123,7 @@ class _Process:
         # Imported late, because a pair may not have the etcd client.
         from checkpointd.cluster import etcd
         from checkpointd.cluster.agent.driver import Agent, removed_message
-        from checkpointd.cluster.local.resource_manager import LocalHost
+        from checkpointd.cluster.local.local_host import LocalHost
         from checkpointd.cluster.store import ClusterStore
         from checkpointd.wire.sockets import raise_file_limit
 

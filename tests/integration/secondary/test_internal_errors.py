@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.cluster.local.resource_manager import _Daemons
+from checkpointd.cluster.local.daemon_replies import DaemonReplies
 from checkpointd.cluster.reports import ReplicaReport, ReplicaState
 from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.secondary.guest.driver import GuestDriver
@@ -232,7 +232,7 @@ def test_jobs_behind_a_failed_job_are_skipped(guest: Guest) -> None:
 def test_kept_replica_makes_the_agent_wait_until_it_is_discarded(guest: Guest) -> None:
     def report() -> ReplicaReport | None:
         replicas = {each.uuid: each for each in guest.service.status().domains}
-        return _Daemons(primaries={}, is_secondary_unresponsive=False, replicas=replicas).replica(INFO.uuid)
+        return DaemonReplies(primaries={}, is_secondary_unresponsive=False, replicas=replicas).replica(INFO.uuid)
 
     def discarded() -> bool:
         with suppress(OwnershipError):  # the volumes are not closed yet

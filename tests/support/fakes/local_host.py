@@ -35,6 +35,7 @@ class FakeLocalHost:
         self.guests: dict[str, GuestReport] = {}
         self.poll = POLL  # the last one
         self._lock = threading.Lock()
+        self.observer = self.executor = self.daemons = self.requests = self
 
     def observe(self, state: ClusterState, poll: AgentPoll) -> HostReport:
         self.poll = poll

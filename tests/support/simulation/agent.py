@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.cluster.agent.driver import EVIDENCE_VALID_NS
 from checkpointd.cluster.agent.heartbeat import LEASE_TTL
-from checkpointd.cluster.local.resource_manager import ADMISSION_WAIT
+from checkpointd.cluster.local.domains import ADMISSION_WAIT
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport, MemberReport

@@ -8,14 +8,8 @@ from dataclasses import replace
 from typing import TypeAlias, assert_never
 
 from checkpointd.admin.cluster import forced_stop
-from checkpointd.cluster.local.resource_manager import (
-    _LEVELS,
-    _REPLICA_STATES,
-    _needs_volume_test,
-    _reports_position,
-    _with_evidence,
-    _with_volume_test,
-)
+from checkpointd.cluster.local.daemon_replies import _LEVELS, REPLICA_STATES, _with_evidence
+from checkpointd.cluster.local.observer import _needs_volume_test, _reports_position, _with_volume_test
 from checkpointd.cluster.local.volumes import VolumeTest
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
@@ -215,7 +209,7 @@ class Cluster(World):
 
 
 class ClusterHost(Host):
-    """Adds the permit, and what cluster/local/resource_manager.py does for the agent."""
+    """Adds the permit, and what cluster/local/ does for the agent."""
 
     world: Cluster
     secondary: ClusterSecondary | None
@@ -547,7 +541,7 @@ class ClusterSecondary(secondary.Secondary):
     def report(self) -> ReplicaReport | None:
         if self.is_frozen:
             return ReplicaReport(state=ReplicaState.UNRESPONSIVE)
-        state = _REPLICA_STATES.get(self.machine.state)
+        state = REPLICA_STATES.get(self.machine.state)
         return ReplicaReport(state=state, term=self.machine.term, handover=self.machine.handover) if state else None
 
     def command(self, action: SecondaryCommand) -> Problem | None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from checkpointd.cluster.agent.metrics import AgentMetrics
-from checkpointd.cluster.local.resource_manager import _Daemons
+from checkpointd.cluster.local.daemon_replies import DaemonReplies
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, replacement
 from checkpointd.cluster.machine import reconciler as r
@@ -258,7 +258,7 @@ def test_standby_reserves_the_memory_that_it_has_not_allocated(
     status = ReplicaStatus(
         uuid=UUID, state=state, since=0, copy_to_promote=copy, reserved_bytes=GIB, replica_bytes=allocated
     )
-    assert _Daemons(primaries={}, is_secondary_unresponsive=False, replicas={UUID: status}).memory_balance == -reserved
+    assert DaemonReplies(primaries={}, is_secondary_unresponsive=False, replicas={UUID: status}).memory_balance == -reserved
 
 
 def test_placement_reserves_the_memory_only_until_the_standby_does() -> None:

@@ -12,7 +12,7 @@ from checkpointd.admin.cluster.client import Survey
 from checkpointd.admin.cluster.guest_check import quorum_result, zone_results
 from checkpointd.admin.status import LocalFacts, status_of
 from checkpointd.cli.status_page import page
-from checkpointd.cluster.local.resource_manager import _Daemons
+from checkpointd.cluster.local.daemon_replies import DaemonReplies
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import Placement
@@ -53,7 +53,7 @@ REPLICA = ReplicaStatus(state=SecondaryState.STANDBY, owner_ready=True, **COMMON
 
 
 def reports_of(primary: PrimaryStatus = PRIMARY, replica: ReplicaStatus = REPLICA) -> dict[str, HostReport]:
-    daemons = _Daemons(primaries={UUID: primary}, replicas={UUID: replica}, is_secondary_unresponsive=False)
+    daemons = DaemonReplies(primaries={UUID: primary}, replicas={UUID: replica}, is_secondary_unresponsive=False)
     owner = GuestReport(domain=DomainState.RUNNING, engine=daemons.engine(UUID))
     return {
         A.id: HostReport(secondary_ready=True, etcd_members=ELSEWHERE, guests={UUID: owner}),

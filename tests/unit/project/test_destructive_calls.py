@@ -79,8 +79,9 @@ REVIEWED = {
     "The file is memory, a kernel interface, or has a name that checkpointd has chosen. It is no volume.": {
         "admin.cluster.hosts": "put rmtree",
         "cli.stdio": "FileIO FileIO FileIO O_RDWR O_WRONLY",
+        "cluster.local.daemons": "write_bytes",
+        "cluster.local.domains": "put_volatile unlink unlink",
         "cluster.local.purge": "unlink",
-        "cluster.local.resource_manager": "put_volatile unlink unlink write_bytes",
         "cluster.local.services": "rename rename unlink unlink unlink write_bytes write_text",
         "cluster.membership": "put put remove rmtree",
         "cluster.store": "open replace",

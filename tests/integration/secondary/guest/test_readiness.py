@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.cluster.local import resource_manager
+from checkpointd.cluster.local import local_host
 from checkpointd.devices.net.topology import Interface
 from checkpointd.devices.net.uplink import Bridged
 from checkpointd.ha.schema import GuestSpec, Host
@@ -50,11 +50,11 @@ def test_all_callers_give_the_same_verdict(
     constants: dict[str, Any] = {"guests": {}, "unverified": [], "starts_at_boot": False, "check_can_announce": None}
     for method, result in constants.items():
         monkeypatch.setattr(hypervisor, method, Mock(return_value=result), raising=False)
-    monkeypatch.setattr(resource_manager, "choose_hypervisor", lambda *_: hypervisor)
+    monkeypatch.setattr(local_host, "choose_hypervisor", lambda *_: hypervisor)
     monkeypatch.setattr(monitor, "CHECK_INTERVAL_NS", 0)
 
-    agent = resource_manager.LocalHost(run_dir=lab.directory / "run", state_dir=lab.directory / "agent", host=STANDBY)
-    placement = agent.prepare_standby(GuestSpec(info=GUEST), OWNER)
+    agent = local_host.LocalHost(run_dir=lab.directory / "run", state_dir=lab.directory / "agent", host=STANDBY)
+    placement = agent.requests.prepare_standby(GuestSpec(info=GUEST), OWNER)
     assert (placement.code if placement else None) == code
 
     endpoint = Endpoint("127.0.0.1", lab.secondary_keys.own().public, *lab.secondary.ports)

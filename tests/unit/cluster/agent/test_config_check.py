@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.admin.status import Health, LocalFacts, status_of
-from checkpointd.cluster.local.resource_manager import LocalHost
+from checkpointd.cluster.local.local_host import LocalHost
 from checkpointd.cluster.local.services import variables
 from checkpointd.daemon import host_config, paths
 from checkpointd.daemon.config import PrimaryOptions
@@ -79,14 +79,14 @@ def test_changed_hypervisor_does_not_reach_the_daemons_of_a_running_agent(owner:
     assert check(owner, VALID) == ""
     host = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=replace(B, address="127.0.0.1"))
     assert check(owner, '[primary]\nhypervisor = "embedded"\n[secondary]\nhypervisor = "embedded"') == ""
-    primary = host_config.load(PrimaryOptions, Namespace(uuid=UUID), os.environ | variables(host._engine_options()))
-    assert primary.hypervisor == host._secondary_configuration().hypervisor == "auto"
+    primary = host_config.load(PrimaryOptions, Namespace(uuid=UUID), os.environ | variables(host.options.for_engine()))
+    assert primary.hypervisor == host.options.secondary_configuration().hypervisor == "auto"
 
 
 def test_file_cannot_give_a_primary_the_options_that_a_cluster_refuses(owner: Owner, tmp_path: Path) -> None:
     assert check(owner, f"{VALID}\nunsafe-disk = true\nunsafe-output = true") == ""
     host = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=replace(B, address="127.0.0.1"))
-    environment = os.environ | variables(host._engine_options())
+    environment = os.environ | variables(host.options.for_engine())
     assert not host_config.load(PrimaryOptions, Namespace(uuid=UUID), environment).unsafe
 
 

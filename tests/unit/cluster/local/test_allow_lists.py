@@ -15,8 +15,8 @@ import pytest
 from checkpointd.cli.protect import merged_options
 from checkpointd.cluster import store
 from checkpointd.cluster.agent.handlers import BlockingHandlers
-from checkpointd.cluster.local import resource_manager
-from checkpointd.cluster.local.resource_manager import LocalHost
+from checkpointd.cluster.local import daemons
+from checkpointd.cluster.local.local_host import LocalHost
 from checkpointd.cluster.machine import actions as a
 from checkpointd.daemon import dispatch, options
 from checkpointd.daemon.config import PER_GUEST, AgentOptions, PrimaryOptions, SecondaryOptions
@@ -80,7 +80,7 @@ def reply(local: LocalHost, request: dispatch.Request[Any]) -> str:
 def assert_not_started(local: LocalHost, info: DomainInfo, patch: pytest.MonkeyPatch) -> None:
     """Check a boot, `configure`, the readiness check, and `protect` on the standby and on the owner."""
     for spec in (GuestSpec(info=info), GuestSpec(info=guest(), change=Change(info, HOST.id))):
-        assert REFUSAL in str(local.execute(a.BootGuest(UUID, spec)))
+        assert REFUSAL in str(local.executor.execute(a.BootGuest(UUID, spec)))
     patch.setattr(config_file, "parse", lambda text, _: text)
     patch.setattr(config_file, "_require_supported", Mock())
     assert REFUSAL in reply(local, requests.Redefine(GuestSpec(info=guest()), Edit(xl_config=info.restore_config)))
@@ -88,7 +88,7 @@ def assert_not_started(local: LocalHost, info: DomainInfo, patch: pytest.MonkeyP
     assert REFUSAL in reply(local, requests.PrepareStandby(GuestSpec(info=info), PEER, {}))
     assert REFUSAL in reply(local, requests.CheckStandby(GuestSpec(info=info), PEER, {}))
     patch.setattr(local.hypervisor, "guests", lambda: {UUID: LocalGuest(DomainState.RUNNING, info)})
-    patch.setattr(local, "_description", lambda info: info)
+    patch.setattr(local.domains, "describe", lambda info: info)
     patch.setattr("checkpointd.cluster.local.admission.run_checks", lambda _: [])
     patch.setattr("checkpointd.cluster.local.admission.gather_local", lambda _: (None, None))
     assert REFUSAL in reply(local, requests.PlanConversion(UUID, (), virtio=False))
@@ -134,11 +134,11 @@ def test_option_of_the_host_never_reaches_a_primary(local: LocalHost, monkeypatc
     others = options.rows(PrimaryOptions).keys() - PER_GUEST
     attempts = [{name: text} for name in (*others, *map(options.name_of, others)) for text in ("/bin/sh", "")]
     for given in attempts:
-        assert "not applied" in str(local.execute(a.StartEngine(UUID, GuestSpec(info=guest(), options=given))))
-    monkeypatch.setattr(local, "_daemon", Mock())
-    monkeypatch.setattr(resource_manager, "send_command", sent := Mock())
+        assert "not applied" in str(local.executor.execute(a.StartEngine(UUID, GuestSpec(info=guest(), options=given))))
+    monkeypatch.setattr(local.daemons, "entry", Mock())
+    monkeypatch.setattr(daemons, "send_command", sent := Mock())
     for given in attempts:
-        assert "not applied" in str(local.execute(a.ReloadEngine(UUID, given)))
+        assert "not applied" in str(local.executor.execute(a.ReloadEngine(UUID, given)))
         assert "not applied" in reply(local, requests.CheckOptions(UUID, given))
         assert merged_options({}, given) == {}, "`protect` removes it"
     assert not sent.called
@@ -181,8 +181,8 @@ def test_reload_adds_and_withdraws_a_storage_path(local: LocalHost, tmp_path: Pa
 def test_secondary_follows_each_change_of_the_agents_lists(
     local: LocalHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local, "_daemon", lambda _: "secondary")
-    monkeypatch.setattr(resource_manager, "send_command", sent := Mock())
+    monkeypatch.setattr(local.daemons, "entry", lambda _: "secondary")
+    monkeypatch.setattr(daemons, "send_command", sent := Mock())
     local.reload_allow_lists()
     (tmp_path / "toml").write_text('[secondary]\nstorage-paths = "/srv/new"')
     for _ in range(2):

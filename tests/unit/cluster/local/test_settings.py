@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.cluster.local.resource_manager import LocalHost
+from checkpointd.cluster.local.local_host import LocalHost
 from checkpointd.cluster.local.services import variables
 from checkpointd.cluster.local.settings import Drift, drift
 from checkpointd.daemon import options
@@ -68,14 +68,14 @@ def test_changed_entry_of_a_standby_outdates_both_daemons(tmp_path: Path, change
     )
     new = replace(old, **change)
     before, after = (LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=each) for each in (old, new))
-    secondaries = [Mock(settings=in_effect(each._secondary_configuration())) for each in (before, after)]
-    assert [after._secondary_drift(each).needs_restart for each in secondaries] == [True, False]
+    secondaries = [Mock(settings=in_effect(each.options.secondary_configuration())) for each in (before, after)]
+    assert [after.daemons._secondary_drift(each).needs_restart for each in secondaries] == [True, False]
 
     guest = example_guest(1, replace(old, key="a"), old)
-    engine = options.load(PrimaryOptions, Namespace(), variables(after._engine_options() | {"domid": "4"}))
+    engine = options.load(PrimaryOptions, Namespace(), variables(after.options.for_engine() | {"domid": "4"}))
     daemons = Mock(
         primaries={"web": Mock(term=guest.record.term, secondary="192.0.2.1,192.0.2.2:7002:7003")},
         entries={"web": Mock(settings=in_effect(engine))},
     )
     states = [ClusterState(hosts={each.id: each}, guests={"web": guest}) for each in (new, old)]
-    assert [after._is_engine_outdated("web", daemons, each) for each in states] == [True, False]
+    assert [after.daemons.is_engine_outdated("web", daemons, each) for each in states] == [True, False]

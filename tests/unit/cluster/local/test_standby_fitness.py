@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.cluster.local import admission, volume_check
-from checkpointd.cluster.local.resource_manager import LocalHost
+from checkpointd.cluster.local.local_host import LocalHost
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.net.uplink import Bridged
 from checkpointd.ha.schema import GuestSpec, Host
@@ -35,7 +35,7 @@ def local(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalHost:
 
 
 def refusal(local: LocalHost, info: DomainInfo = INFO) -> str | None:
-    problem = local.prepare_standby(GuestSpec(info=info), A)
+    problem = local.requests.prepare_standby(GuestSpec(info=info), A)
     return problem.code if problem else None
 
 
@@ -78,7 +78,7 @@ def test_wait_for_a_hung_volume_delays_no_other_guest(local: LocalHost, monkeypa
 def test_missing_bridge_is_refused(local: LocalHost, monkeypatch: pytest.MonkeyPatch) -> None:
     assert refusal(local) is None
     monkeypatch.setattr(local.hypervisor, "attachments", lambda _: (Bridged("no-such-bridge"),))
-    assert "no-such-bridge" in str(local.prepare_standby(GuestSpec(info=INFO), A))
+    assert "no-such-bridge" in str(local.requests.prepare_standby(GuestSpec(info=INFO), A))
 
 
 @pytest.mark.parametrize(("options", "memory"), [({}, True), ({"mode": "disks"}, False)])
@@ -86,5 +86,5 @@ def test_standby_in_mode_disks_is_only_checked_for_a_boot(
     local: LocalHost, monkeypatch: pytest.MonkeyPatch, options: dict[str, str], *, memory: bool
 ) -> None:
     monkeypatch.setattr(admission, "prepare", prepare := Mock(return_value=None))
-    assert local.prepare_standby(GuestSpec(info=INFO, options=options), A) is None
+    assert local.requests.prepare_standby(GuestSpec(info=INFO, options=options), A) is None
     assert prepare.call_args.kwargs == {"memory": memory}

@@ -19,8 +19,8 @@ import pytest
 from checkpointd.admin import daemons, offline_switchover
 from checkpointd.cli import disk_online
 from checkpointd.cli.result import Result
-from checkpointd.cluster.local import resource_manager
-from checkpointd.cluster.local.resource_manager import LocalHost
+from checkpointd.cluster.local import local_host
+from checkpointd.cluster.local.local_host import LocalHost
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.devices.block import dm
@@ -445,18 +445,18 @@ OWNER = replace(HOST, name="beta", key="b")
 
 @pytest.fixture
 def local(hypervisor: XenHypervisor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalHost:
-    monkeypatch.setattr(resource_manager, "choose_hypervisor", lambda *_: hypervisor)
+    monkeypatch.setattr(local_host, "choose_hypervisor", lambda *_: hypervisor)
     monkeypatch.setattr(inspection, "free_memory", lambda: 1 << 30)
     monkeypatch.setenv("CHECKPOINTD_DISK_JOURNAL", "1MiB")
     return LocalHost(run_dir=tmp_path, state_dir=tmp_path / "state", host=HOST)
 
 
 def own(local: LocalHost) -> None:
-    assert local.execute(a.Adopt(UUID, TermRecord(1, HOST.id, None, Cause.PROTECT), None)) is None
+    assert local.executor.execute(a.Adopt(UUID, TermRecord(1, HOST.id, None, Cause.PROTECT), None)) is None
 
 
 def guest(local: LocalHost) -> GuestReport:
-    return local.observe(ClusterState(), POLL).guests[UUID]
+    return local.observer.observe(ClusterState(), POLL).guests[UUID]
 
 
 def test_domain_that_dead_engine_left_suspended_is_held_and_resumed(
@@ -467,7 +467,7 @@ def test_domain_that_dead_engine_left_suspended_is_held_and_resumed(
     assert not guest(local).held, "`xl save` has suspended it"
     engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, DEAD))
     assert guest(local).held
-    assert local.execute(a.ResumeGuest(UUID)) is None
+    assert local.executor.execute(a.ResumeGuest(UUID)) is None
     assert not dom0.suspended
 
 
@@ -479,7 +479,7 @@ def test_override_that_is_not_durable_leaves_the_guest_blocked(
     local.records.update(UUID, lambda old: old.standalone(old.override_record().term, inherit=True))
     dom0.stop(SUSPEND)
     monkeypatch.setattr(local.records, "sync", Mock(side_effect=StateError("It cannot be synced.")))
-    assert "cannot be synced" in str(local.execute(action))
+    assert "cannot be synced" in str(local.executor.execute(action))
     assert dom0.suspended
 
 
@@ -495,7 +495,7 @@ def test_only_a_running_hvm_domain_whose_device_model_has_exited_is_crashed(
     dom0.guest.emulated, dom0.guest.flags = condition != "pvh", PAUSED if condition == "being destroyed" else 0
     dom0.put(DEVICE_MODEL, {"alive": str(os.getpid()), "no pid": ""}.get(condition, NO_PROCESS))
     assert guest(local).device_model_lost is (condition == "dead")
-    assert local.execute(a.CrashGuest(UUID)) is None
+    assert local.executor.execute(a.CrashGuest(UUID)) is None
     assert guest(local).end is (EndReason.CRASH if condition == "dead" else None)
 
 
@@ -534,7 +534,7 @@ def test_domain_without_device_model_is_destroyed_if_xen_ignores_the_crash(
     dom0.put(DEVICE_MODEL, NO_PROCESS)
     monkeypatch.setattr(local.hypervisor, "ended", lambda _: None)
     monkeypatch.setattr(local.hypervisor, "destroy", lambda _: setattr(dom0.guest, "gone", True))
-    assert local.execute(a.CrashGuest(UUID)) is None
+    assert local.executor.execute(a.CrashGuest(UUID)) is None
     assert (guest(local).domain, guest(local).end) == (DomainState.ABSENT, EndReason.CRASH)
 
 
@@ -546,7 +546,7 @@ def test_hypervisor_error_makes_domain_unknown(
 
     own(local)
     monkeypatch.setattr(hypervisor, "guests", fail)
-    assert (guest(local).domain, local.observe(ClusterState(), POLL).free_memory) == (DomainState.UNKNOWN, 0)
+    assert (guest(local).domain, local.observer.observe(ClusterState(), POLL).free_memory) == (DomainState.UNKNOWN, 0)
 
 
 @pytest.mark.parametrize("action", ["restart", "preserve"])
@@ -562,9 +562,9 @@ def test_complete_shutdown_applies_on_reboot_only_with_permit(
     (permit,) = (tmp_path / "permits").iterdir()
     permit.rename(tmp_path / "permit")
     dom0.stop(REBOOT)
-    assert "The reboot is blocked" in str(local.execute(a.CompleteShutdown(UUID)))
+    assert "The reboot is blocked" in str(local.executor.execute(a.CompleteShutdown(UUID)))
     (tmp_path / "permit").rename(permit)
-    problem = local.execute(a.CompleteShutdown(UUID))
+    problem = local.executor.execute(a.CompleteShutdown(UUID))
     assert (len(restarts), "preserves it" in str(problem)) == ((1, False) if action == "restart" else (0, True))
 
 
@@ -592,8 +592,8 @@ def described(local: LocalHost, info: DomainInfo, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: facts)
     monkeypatch.setattr(local.hypervisor, "find", lambda **_: info)
     own(local)
-    until(lambda: local.observe(ClusterState(), POLL) and local._descriptions, "the description")
-    return codec.loads(HostReport, codec.dumps(local.observe(ClusterState(), POLL)))
+    until(lambda: local.observer.observe(ClusterState(), POLL) and local.observer._descriptions, "the description")
+    return codec.loads(HostReport, codec.dumps(local.observer.observe(ClusterState(), POLL)))
 
 
 @pytest.mark.parametrize(("kind", "emulator"), [("hvm", "7.2.22"), ("pvh", None)])
@@ -603,7 +603,7 @@ def test_description_has_cpu_policy_and_qemu_version(
     monkeypatch.setattr(requirements, "device_model_version", lambda _: "7.2.22")
     info = replace(info_of(), config={"xen": "4.17", "xl": json.dumps({"c_info": {"type": kind}})})
     reported = described(local, info, monkeypatch).guests[UUID].info
-    assert reported == local.describe_guest(UUID)
+    assert reported == local.requests.describe_guest(UUID)
     assert (reported.cpu.features, reported.emulator) == ((3,), emulator)
 
 
@@ -675,7 +675,7 @@ def test_prepare_standby_creates_volume_only_if_all_checks_pass(
 
     def refusal(**changes: str) -> str | None:
         info = replace(info_of(), config={**config, **changes}, disks={"xvda": 4096})
-        problem = local.prepare_standby(GuestSpec(info=info), OWNER)
+        problem = local.requests.prepare_standby(GuestSpec(info=info), OWNER)
         assert volume.exists() == bool(local.records.uuids()) == (problem is None)
         return problem.code if problem else None
 

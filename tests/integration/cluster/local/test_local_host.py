@@ -17,8 +17,9 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin import ownership_overrides
-from checkpointd.cluster.local import admission, resource_manager, volumes
-from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
+from checkpointd.cluster.local import admission, domains, volumes
+from checkpointd.cluster.local.local_host import LocalHost
+from checkpointd.cluster.local.peer_requests import CHECK_VALIDITY
 from checkpointd.cluster.local.services import SECONDARY, stop_daemons
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
@@ -84,7 +85,7 @@ class Member:
         )
 
     def observe(self) -> HostReport:
-        return self.local.observe(
+        return self.local.observer.observe(
             ClusterState(guests={UUID: Guest(self.spec, TermRecord(1, "", None, Cause.PROTECT))}), POLL
         )
 
@@ -97,10 +98,10 @@ class Member:
 
     def do(self, *actions: a.Action) -> None:
         for action in actions:
-            assert self.local.execute(action) is None
+            assert self.local.executor.execute(action) is None
 
     def start_secondary(self) -> None:
-        assert self.local.ensure_secondary() is None
+        assert self.local.daemons.ensure_secondary() is None
         until(lambda: self.observe().secondary_ready, "the secondary")
 
     def pid(self, role: str) -> int:
@@ -134,7 +135,7 @@ class Site:
 
     def protect(self, owner: Member, standby: Member) -> None:
         standby.start_secondary()
-        assert standby.local.prepare_standby(self.spec, owner.host) is None
+        assert standby.local.requests.prepare_standby(self.spec, owner.host) is None
         self.compare_and_swap(owner, standby, Cause.STANDBY)
         standby.do(a.Adopt(UUID, self.record, owner.host))
         owner.do(a.StartEngine(UUID, self.spec))
@@ -197,8 +198,8 @@ def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
         site.promote(old, new, Cause.SWITCHOVER)
         old.do(a.Adopt(UUID, site.record, new.host), a.StopEngine(UUID))
         assert (old.guest.domain, old.guest.held, old.guest.engine) == (DomainState.PAUSED, True, None)
-        assert old.local.execute(a.ResumeGuest(UUID)) is not None
-        assert old.local.prepare_standby(site.spec, new.host) is not None, "the stale domain has the volume"
+        assert old.local.executor.execute(a.ResumeGuest(UUID)) is not None
+        assert old.local.requests.prepare_standby(site.spec, new.host) is not None, "the stale domain has the volume"
         old.do(a.DestroyGuest(UUID), a.DestroyGuest(UUID))
         assert (old.guest.domain, old.guest.end, old.guest.has_volumes) == (DomainState.ABSENT, None, True)
         assert site.read() == old.host.name
@@ -253,7 +254,9 @@ def test_frozen_secondary_is_killed_and_replaced(site: Site) -> None:
     standby = site.b
     site.manage()
     site.protect(site.a, standby)
-    assert standby.local.ensure_secondary() is None  # as the agent's next poll, so that the exit is no failed start
+    assert (
+        standby.local.daemons.ensure_secondary() is None
+    )  # as the agent's next poll, so that the exit is no failed start
     stop_process(frozen := standby.pid("secondary"))
     standby.do(a.KillSecondary(UUID))
     standby.start_secondary()
@@ -264,9 +267,9 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     owner, standby = site.a, site.b
     site.manage()
     site.protect(owner, standby)
-    assert owner.local.execute(a.UnblockOutput(UUID)) is not None, "the standby may fail over"
+    assert owner.local.executor.execute(a.UnblockOutput(UUID)) is not None, "the standby may fail over"
     with pytest.raises(OwnershipError, match="still the standby"):
-        standby.local.sample_replica(UUID)
+        standby.local.requests.sample_replica(UUID)
     engine, secondary = owner.pid("primary"), standby.pid("secondary")
     for pid in (secondary, engine):
         stop_process(pid)
@@ -277,7 +280,7 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     owner.do(a.StopEngine(UUID))
     stopped = owner.guest
     assert (stopped.engine, stopped.output_blocked) == (None, True)
-    owner.wait(lambda _: owner.local.execute(a.UnblockOutput(UUID)) is None)
+    owner.wait(lambda _: owner.local.executor.execute(a.UnblockOutput(UUID)) is None)
     assert not owner.guest.output_blocked
     site.write("alone")
 
@@ -285,10 +288,10 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     standby.do(a.Adopt(UUID, site.record, owner.host), a.DropReplica(UUID, site.record.term))
     standby.wait(lambda guest: guest.replica is None)
     (volume,) = standby.local.hypervisor.volume_paths(site.spec.info).values()
-    source = owner.local.read_copy(UUID, standby.local.sample_replica(UUID))
-    assert standby.local.purge_volumes(UUID, source).removed == [str(volume)]
+    source = owner.local.requests.read_copy(UUID, standby.local.requests.sample_replica(UUID))
+    assert standby.local.requests.purge_volumes(UUID, source).removed == [str(volume)]
     assert not volume.exists()
-    assert owner.local.purge_volumes(UUID, source).removed == []
+    assert owner.local.requests.purge_volumes(UUID, source).removed == []
 
 
 @pytest.mark.representative
@@ -301,7 +304,7 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, EndReason.HOST_LOST, True)
     embedded.erase_volatile(host.run_dir)
     assert {path.suffix for path in find_files(host.run_dir)} == {".disk", ".inputs"}
-    assert "is not started" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
+    assert "is not started" in str(host.local.executor.execute(a.BootGuest(UUID, site.spec)))
     assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, None, False)
 
     site.compare_and_swap(host, None, Cause.BOOT)
@@ -312,9 +315,9 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     (volume,) = host.local.hypervisor.volume_paths(site.spec.info).values()
     provided = replace(host.local.records.load(UUID).volumes[0], content=VolumeContent.DISCARDED)  # and never synced
     host.local.records.update(UUID, lambda record: record.with_volumes([provided]))
-    assert "has no record that" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
+    assert "has no record that" in str(host.local.executor.execute(a.BootGuest(UUID, site.spec)))
     volume.unlink()
-    assert "does not exist" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
+    assert "does not exist" in str(host.local.executor.execute(a.BootGuest(UUID, site.spec)))
 
 
 def test_first_boot_that_hangs_is_relinquished_and_starts_no_second_copy(
@@ -324,10 +327,12 @@ def test_first_boot_that_hangs_is_relinquished_and_starts_no_second_copy(
     site.manage()
     site.protect(old, new)
     site.write("confirmed")
-    assert new.local.ensure_secondary() is None  # as the agent's next poll, so that the exit is no failed start
+    assert new.local.daemons.ensure_secondary() is None  # as the agent's next poll, so that the exit is no failed start
     kill(new.pid("secondary"), old.pid("primary"), old.guest_pid())
     new.start_secondary()
-    new.wait(lambda _: new.local.execute(a.ClaimWithoutMemory(UUID, site.record.term, site.spec, None)) is None)
+    new.wait(
+        lambda _: new.local.executor.execute(a.ClaimWithoutMemory(UUID, site.record.term, site.spec, None)) is None
+    )
     won = replace(site.record.next(new.id, None, Cause.FAILOVER), previous=old.id)
     new.do(a.Promote(UUID, won), a.CancelPromotion(UUID))
     boot = replace(won, term=won.term + 1, cause=Cause.BOOT, generation=new.guest.base_generation)
@@ -335,17 +340,17 @@ def test_first_boot_that_hangs_is_relinquished_and_starts_no_second_copy(
     old.do(a.StopEngine(UUID), a.Adopt(UUID, boot, new.host))
     new.wait(lambda guest: guest.volumes_work)
     with monkeypatch.context() as patch:
-        patch.setattr(resource_manager, "ADMISSION_WAIT", 0.0)
+        patch.setattr(domains, "ADMISSION_WAIT", 0.0)
         patch.setattr(volumes, "require_data", lambda *_: repaired.wait(TIMEOUT))
         for _ in range(2):
-            assert "has not proceeded" in str(new.local.execute(a.BootGuest(UUID, site.spec)))
+            assert "has not proceeded" in str(new.local.executor.execute(a.BootGuest(UUID, site.spec)))
         assert (new.guest.never_ran, new.guest.base_generation) == (True, old.guest.base_generation)
         assert new.guest.volumes_work is None, "the start gate could find the volume in use by its test"
         old.wait(lambda guest: guest.volumes_work)
         site.record = boot.next(old.id, None, Cause.RELINQUISH)
         new.do(a.StoreIntent(UUID, site.record.term))
         repaired.set()
-        assert "is not started" in str(new.local._boots[UUID].exception(TIMEOUT))
+        assert "is not started" in str(new.local.domains._boots[UUID].exception(TIMEOUT))
     new.do(a.Adopt(UUID, site.record, old.host))
     old.do(a.Adopt(UUID, site.record, None))
     site.compare_and_swap(old, None, Cause.BOOT)
@@ -416,7 +421,7 @@ def test_only_the_agents_pause_is_held_and_frozen_guest_is_destroyed(site: Site)
 
 def test_engine_that_exits_at_once_is_reported_with_its_message(site: Site) -> None:
     site.manage()
-    problem = site.a.local.execute(a.StartEngine(UUID, replace(site.spec, options={"interval": "1h"})))
+    problem = site.a.local.executor.execute(a.StartEngine(UUID, replace(site.spec, options={"interval": "1h"})))
     assert "1h is not between" in str(problem)
     assert site.a.guest.engine is None
 
@@ -432,11 +437,11 @@ def test_changed_address_restarts_the_secondary_only_after_its_failover(site: Si
 
     def is_ready() -> bool:
         ready = site.b.observe().secondary_ready
-        site.b.local.ensure_secondary(may_restart=True)
+        site.b.local.daemons.ensure_secondary(may_restart=True)
         return ready
 
     assert not is_ready()
-    assert site.b.local._secondary_stopped is None
+    assert site.b.local.daemons._secondary_stopped is None
     site.promote(site.a, site.b, Cause.SWITCHOVER)
     until(is_ready, "the new secondary")
     assert site.b.pid("secondary") != pid
@@ -448,8 +453,8 @@ def test_unit_that_keeps_failing_at_an_old_address_gets_the_new_one(tmp_path: Pa
     for address, exists in (("192.0.2.1", False), ("192.0.2.1", True), ("192.0.2.2", True)):
         host = Host(name="a", key="", address=address, agent_port=1, control_port=2, bulk_port=3)
         local = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=host)
-        local._services, services.exists.return_value = services, exists
-        assert local.ensure_secondary(may_restart=True) is None
+        local.daemons._services, services.exists.return_value = services, exists
+        assert local.daemons.ensure_secondary(may_restart=True) is None
     assert [call.args[1]["listen"] for call in services.start.call_args_list] == ["192.0.2.1", "192.0.2.2"]
     services.kill.assert_called_once()
 
@@ -458,10 +463,10 @@ def test_secondary_is_found_by_next_agent_and_its_failure_is_reported(site: Site
     host = site.b
     with socket.create_server((host.host.address, host.host.control_port)):
         until(
-            lambda: (problem := host.local.ensure_secondary()) and str(host.host.control_port) in problem.hint,
+            lambda: (problem := host.local.daemons.ensure_secondary()) and str(host.host.control_port) in problem.hint,
             "the report",
         )
-        host.local._services.kill(SECONDARY)
+        host.local.daemons._services.kill(SECONDARY)
     host.restart_agent()
     host.start_secondary()
     pid = host.pid("secondary")
@@ -478,7 +483,9 @@ def test_secondary_is_found_by_next_agent_and_its_failure_is_reported(site: Site
 def test_configured_peer_timeout_overrides_cluster_default(tmp_path: Path, text: str, timeout: float) -> None:
     (config := tmp_path / "config").write_text(text)
     host = Host(name="a", key="", address="192.0.2.1", agent_port=1, control_port=2, bulk_port=3)
-    options = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=host, config=config)._secondary_configuration()
+    options = LocalHost(
+        run_dir=tmp_path, state_dir=tmp_path, host=host, config=config
+    ).options.secondary_configuration()
     assert (options.peer_timeout, options.listen, options.bulk_port, options.namespace) == (
         timeout * 1e9,
         ("192.0.2.1",),
@@ -495,39 +502,39 @@ def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, mon
         (replace(info, disks={"disk": 1 << 60}), "volume-error"),
         (replace(info, hypervisor="xen"), "hypervisor-mismatch"),
     ):
-        problem = local.prepare_standby(GuestSpec(info=change), site.a.host)
+        problem = local.requests.prepare_standby(GuestSpec(info=change), site.a.host)
         assert problem is not None
         assert problem.code == code
         assert not local.records.uuids()
         assert not [path for path in find_files(site.b.run_dir) if path.is_file()]
-    assert local.prepare_standby(site.spec, site.a.host) is None
+    assert local.requests.prepare_standby(site.spec, site.a.host) is None
     with monkeypatch.context() as patched:
         checks: list[object] = []
         patched.setattr(admission, "prepare", lambda *arguments, **_: checks.append(arguments))
-        assert (local.prepare_standby(site.spec, site.a.host), checks) == (None, [])
+        assert (local.requests.prepare_standby(site.spec, site.a.host), checks) == (None, [])
         site.b.now_ns += round((CHECK_VALIDITY + 1) * 1e9)
-        assert (local.prepare_standby(site.spec, site.a.host), len(checks)) == (None, 1)
+        assert (local.requests.prepare_standby(site.spec, site.a.host), len(checks)) == (None, 1)
     (volume,) = local.hypervisor.volume_paths(info).values()
     volume.rename(volume.with_suffix(".aside"))
     volume.write_bytes(b"x" * (1 << 20))
-    assert "checkpointd discard" in str(local.prepare_standby(site.spec, site.a.host))
+    assert "checkpointd discard" in str(local.requests.prepare_standby(site.spec, site.a.host))
     ownership_overrides.assign(local.records, UUID, volume)
     ownership_overrides.discard(ownership_overrides.StoredGuest(local.records, local.records.load(UUID)))
-    assert local.prepare_standby(site.spec, site.a.host) is None
+    assert local.requests.prepare_standby(site.spec, site.a.host) is None
     volume.write_bytes(b"y" * (1 << 20))
-    assert "checkpointd discard" in str(local.prepare_standby(site.spec, site.a.host))
+    assert "checkpointd discard" in str(local.requests.prepare_standby(site.spec, site.a.host))
 
 
 @pytest.mark.representative
 def test_describe_guest_finds_and_checks_it(site: Site) -> None:
-    info = site.a.local.describe_guest("web")
-    assert info == site.a.local.describe_guest(UUID) == site.a.local.describe_guest(str(info.domid))
+    info = site.a.local.requests.describe_guest("web")
+    assert info == site.a.local.requests.describe_guest(UUID) == site.a.local.requests.describe_guest(str(info.domid))
     with pytest.raises(NoSuchDomainError, match="not running on b"):
-        site.b.local.describe_guest("web")
+        site.b.local.requests.describe_guest("web")
     request = requests.PlanConversion(UUID, (), virtio=False)
-    assert site.a.local.plan_conversion(request, {}) == Conversion(info)
+    assert site.a.local.requests.plan_conversion(request, {}) == Conversion(info)
     toolstack.pause(info)
-    assert [each.code for each in site.a.local.plan_conversion(request, {}).refusals] == ["guest-paused"]
+    assert [each.code for each in site.a.local.requests.plan_conversion(request, {}).refusals] == ["guest-paused"]
 
 
 @pytest.mark.parametrize("desired", list(Desired))
@@ -535,13 +542,13 @@ def test_observe_without_record_or_domain_reports_a_managed_guest_on_its_owner(s
     """Otherwise `status` does not show why the owner does not boot the guest."""
     guest = Guest(replace(site.spec, desired=desired), TermRecord(5, site.b.id, None, Cause.BOOT))
     state = ClusterState(guests={UUID: guest})
-    assert (UUID in site.b.local.observe(state, POLL).guests) == (desired is not Desired.UNMANAGED)
-    assert UUID not in site.c.local.observe(state, POLL).guests
+    assert (UUID in site.b.local.observer.observe(state, POLL).guests) == (desired is not Desired.UNMANAGED)
+    assert UUID not in site.c.local.observer.observe(state, POLL).guests
 
 
 def start_learner(site: Site) -> None:
     site.c.start_secondary()
-    assert site.c.local.prepare_standby(site.spec, site.a.host) is None
+    assert site.c.local.requests.prepare_standby(site.spec, site.a.host) is None
     site.c.do(a.Adopt(UUID, site.record, site.a.host))
     site.a.do(a.StartLearner(UUID, site.spec, site.c.host))
 
@@ -603,7 +610,7 @@ def test_learner_of_a_writing_guest_becomes_the_standby_by_a_short_resync(
     write_until(lambda: has_caught_up(site.a.guest))
     assert site.c.guest.replica is None
     site.c.restart_agent()
-    assert site.c.local.prepare_standby(site.spec, site.a.host) is None, "although the volume is open"
+    assert site.c.local.requests.prepare_standby(site.spec, site.a.host) is None, "although the volume is open"
 
     site.compare_and_swap(site.a, None, Cause.STANDBY)
     site.a.do(a.StopEngine(UUID), a.StopLearner(UUID), a.UnblockOutput(UUID))
@@ -622,7 +629,7 @@ def test_agent_copies_a_stopped_guest_over_an_outdated_replica(site: Site) -> No
     site.a.do(a.StopEngine(UUID), a.UnblockOutput(UUID))
     site.c.do(a.Adopt(UUID, site.record, site.a.host), a.DropReplica(UUID, site.record.term))
     site.write("last")
-    assert site.a.local.execute(a.StartLearner(UUID, site.spec, site.c.host)), "the guest still runs"
+    assert site.a.local.executor.execute(a.StartLearner(UUID, site.spec, site.c.host)), "the guest still runs"
     site.a.do(a.DestroyGuest(UUID))
     site.compare_and_swap(site.a, None, Cause.STOP)
     start_learner(site)
