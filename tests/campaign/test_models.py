@@ -18,7 +18,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.campaign.runs import Run
-from tests.support.simulation import liveness, planned_work
+from tests.support.simulation import exhaustive, liveness, planned_work
 from tests.support.simulation.promise import check_round
 from tests.support.simulation.schedules import MODES, explore
 
@@ -77,7 +77,20 @@ def test_guest_serves_despite_permanent_faults(mode: str) -> None:
     with Run(f"simulated-liveness-{mode}") as run:
         for seed in run.rounds(itertools.count(run.options.seed)):
             with run.round(seed):
-                run.counts[f"In the {mode}"][liveness.explore(mode, seed)[1].lower().replace("_", " ")] += 1
+                outcome = liveness.explore(mode, seed, flaps=seed % 2 == 1)[1]
+                run.counts[f"In the {mode}"][outcome.lower().replace("_", " ")] += 1
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_search_of_two_faults_violates_nothing(mode: str) -> None:
+    """The order is random, so a run that reaches its time limit is a fair sample."""
+    firsts = itertools.product(exhaustive.LEVELS, exhaustive.faults(mode, "a"))
+    cases = [case for level, first in firsts for case in exhaustive.cases(mode, level, first)]
+    with Run(f"simulated-search-{mode}") as run:
+        run.counts["Cases"]["in all"] = len(cases)
+        for case in run.rounds(run.shuffled(cases)):
+            with run.round(case):
+                run.counts[f"In the {mode}"][exhaustive.check(case)[1].lower().replace("_", " ")] += 1
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -167,6 +167,7 @@ CATALOGUE = {
     **_simulation(
         "simulated-liveness", "permanent", "A simulated {} serves despite permanent faults, if a copy may run."
     ),
+    **_simulation("simulated-search", "search", "A simulated {} survives a second fault at any step after the first."),
     **_simulation("simulated-promise", "promise", "`protected` is true under partial failures of a simulated {}."),
     "simulated-planned-work": Campaign(
         "test_models.py -k planned",

@@ -15,6 +15,7 @@ from checkpointd.ha.term import Cause
 from tests.support.simulation.cluster import Cluster, ClusterHost
 from tests.support.simulation.event_loop import SECOND, TICK, require
 from tests.support.simulation.host import Host
+from tests.support.simulation.network import Link
 from tests.support.simulation.oracles import contains
 from tests.support.simulation.pair import Pair, PairHost
 from tests.support.simulation.schedules import LEVEL_SHARE, LEVELS, MODES, PAUSES, Fault, apply_all, create, draw, pause
@@ -26,6 +27,8 @@ STABLE = 3  # s for which the guest must then serve
 DISTURBANCE_NS = 20 * SECOND  # for which a fault can still cause the removal of a standby; a hung disk takes 15 s
 HANDOVER_WAIT = 5  # s for which the runbook lets a restarted secondary return the guest, before `xl create`
 DETECTION_NS = 3 * SECOND // 2  # after which an owner has found that its storage hangs or fails
+FLAP = 3  # s for which a flapping link is down; longer than a poll and than the peer timeouts
+FLAP_PERIODS = (9, 25, 50)  # s; each is shorter than one of the product's waits
 
 
 class Excuse(Enum):
@@ -148,13 +151,26 @@ FAULTS = {
 }
 
 
-def explore(mode: str, seed: int) -> tuple[World, str]:
+# The links that may flap, as the arguments of `cut`.
+FLAPPING = {
+    "pair": ("a - b",),
+    "cluster": (
+        *("{running} - {standby} agents", "{host} - all agents", "{running} - {standby} replication"),
+        *("{running} - all etcd", "{standby} - all etcd", "{host} - all"),
+    ),
+}
+
+
+def explore(mode: str, seed: int, *, flaps: bool = False) -> tuple[World, str]:
     """Apply random faults, make those permanent that are present at a random moment, and check the outcome. Then repair
     them, and wait for protection. Returns the world and the outcome. Raises as schedules.explore() does.
+
+    `flaps`: a link also flaps for as long as the faults are permanent.
     """
     world = create(MODES[mode], seed)
     rng, faults, repairs, levels = world.schedule_rng, FAULTS[mode], [], random.Random(f"levels {seed}")
-    with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation liveness {mode} {seed}"):
+    command = f"{'flapping' if flaps else 'liveness'} {mode} {seed}"
+    with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation {command}"):
         apply_all(world, "on-peer-loss fence" if isinstance(world, Pair) else "")
         apply_all(world, rng.choice(BEGINNINGS))
         oracle = LivenessOracle(world)
@@ -177,6 +193,8 @@ def explore(mode: str, seed: int) -> tuple[World, str]:
             pause(world)
         for repair in repairs:
             repair.clear()
+        if flaps:
+            oracle.flap(rng.choice(FLAPPING[mode]).format_map(draw(world)), rng.choice(FLAP_PERIODS))
         outcome = oracle.check()
         world.apply("recover")
     return world, outcome
@@ -203,7 +221,25 @@ class LivenessOracle:
         self._dropped: list[Host] = []  # those that have lost that ability without such a reason
         self._left_behind: set[Host] = set()  # another has run the guest with open output since they were standbys
         self._term, self._term_ns = 0, 0  # etcd's term at the last sample, and when it began
+        self._flapping: set[Link] = set()
         self._sample()
+
+    def flap(self, links: str, period: float) -> None:
+        """Cut `links`, as in the command `cut`, for FLAP s at the end of every `period` s, until check() has its
+        result. They count as working.
+        """
+        world, (name, direction, other, *channels) = self._world, links.split()
+        world.publish(f"{links} flaps every {period} s")
+        self._flapping = world.select(name, direction, other, channels) - world.network.cut
+
+        def cut() -> None:
+            if self._flapping:
+                world.log("the flapping links are down")
+                world.network.cut |= self._flapping
+                world.after(FLAP, lambda: world.network.cut.difference_update(self._flapping))
+                world.after(period, cut)
+
+        world.after(period - FLAP, cut)
 
     def check(self) -> str:
         """Run without further faults or repairs. Return "serves", "no current copy" or the name of an Excuse."""
@@ -216,6 +252,8 @@ class LivenessOracle:
         copies = {host: host.disk for host in world.hosts}
         memories = [host for host in world.hosts if self._has_memory(host) and self._can_run(host)]
         serves = self._await_service()
+        world.network.cut -= self._flapping
+        self._flapping = set()
         working = [host for host in world.hosts if self._can_run(host)]
         if any(entry.endswith("guest boots") for entry in world.history[start:]):
             lost = [host for host in memories if host in working and not self._excuse(host, had_memory=True)]

@@ -148,9 +148,9 @@ class World(EventLoop, ABC):
             case ["thaw", name, *processes]:
                 host(name).frozen.difference_update(processes or host(name).frozen)
             case ["cut", name, "-" | ">" | "<" as direction, other, *channels]:
-                network.cut |= self._select(name, direction, other, channels)
+                network.cut |= self.select(name, direction, other, channels)
             case ["reconnect", name, "-" | ">" | "<" as direction, other, *channels]:
-                network.cut -= self._select(name, direction, other, channels)
+                network.cut -= self.select(name, direction, other, channels)
             case ["delay", name, ">", other, seconds]:
                 network.delays["replication", name, other] = float(seconds)
             case ["drop", message]:
@@ -189,7 +189,8 @@ class World(EventLoop, ABC):
             case _:
                 raise ValueError(f"unknown command: {' '.join(words)}")
 
-    def _select(self, name: str, direction: str, other: str, channels: Sequence[str]) -> set[Link]:
+    def select(self, name: str, direction: str, other: str, channels: Sequence[str]) -> set[Link]:
+        """Return the links that the command `cut` names with these words."""
         links = self.links(self.host(name), None if other == "all" else self.host(other), *channels or self.CHANNELS)
         return {link for link in links if direction in ("-", ">" if link[1] == name else "<")}
 
