@@ -42,6 +42,7 @@ class Cause(StrEnum):
 
 # The causes of terms that begin without a domain. In them only the start gate begins a generation (ownership.py).
 BEFORE_BOOT: Final = (Cause.BOOT, Cause.STOP)
+PROMOTIONS: Final = (Cause.FAILOVER, Cause.SWITCHOVER)  # those of terms in which the standby has become the owner
 
 
 @serializable

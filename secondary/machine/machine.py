@@ -48,6 +48,7 @@ from checkpointd.ha.standby import problems as failover_problems
 from checkpointd.ha.standby.arbiter import RETRY_NS, FailoverPolicy
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
+from checkpointd.ha.takeover import FormerOwner, Outcome, Start, decide
 from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
@@ -152,7 +153,7 @@ class SecondaryMachine(MachineState):
         if not self.suspect and (violation := invariants.violation(self)):
             assert not failpoints.strict(), violation
             self._on_violation(violation)
-        if self.takeover.is_boot_due:
+        if self.takeover.boot_request_ns is not None:
             self._relinquish()
         self._execute(self.arbiter.advance(self.report))
         if self.state is SecondaryState.CLAIMING and self.settled:
@@ -858,8 +859,9 @@ class SecondaryMachine(MachineState):
         host has sent `handover`, or else has asked to boot the guest. Whether the guest may already have run here is
         decided when the cancellation is stored.
         """
-        is_blocked = self.is_blocked(loses_memory=handover is None)
-        if not self.may_relinquish or not (is_blocked or (self.failure and not self.in_attempt)):
+        start = self.start_progress(loses_memory=handover is None)
+        former, waited_ns = (FormerOwner.DOMAIN, 0) if handover else self.takeover.boot_request()
+        if not self.may_relinquish or decide(start, former, waited_ns, can_boot=False) is not Outcome.RELINQUISH:
             return
         if self.has_claimed and self.failure is None:
             self._fail(problems.START_HANGS, self.retry_ns)
@@ -869,7 +871,7 @@ class SecondaryMachine(MachineState):
             self.takeover.on_cancellation()
             # This replaces a StoreClaim whose volumes are still being synced, and the driver then never stores that.
             epoch = handover.epoch if handover else None
-            self._write(ev.CancelPromotion(self._claimed_term, epoch, interrupts=is_blocked))
+            self._write(ev.CancelPromotion(self._claimed_term, epoch, interrupts=start is Start.BLOCKED))
         else:
             self._reject_replica(problems.relinquished(problems.START_HANGS))
 

@@ -13,6 +13,7 @@ from checkpointd.ha.standby.arbiter import Claim, FailoverPolicy, Standby
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.problems import OVERRIDE_EXPIRED
 from checkpointd.ha.standby.record_writes import RecordWrite, StoreClaim
+from checkpointd.ha.takeover import Start
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
 from checkpointd.secondary.machine.takeover import TakeoverTimers
@@ -256,13 +257,15 @@ class MachineState:
         """Whether a job is syncing the volumes and storing the claim, or is starting the guest."""
         return self.state is SecondaryState.PROMOTING or isinstance(self.writing, StoreClaim)
 
-    def is_blocked(self, *, loses_memory: bool) -> bool:
-        """Return whether a job that a takeover has to wait for hangs, or depends on storage that has failed.
+    def start_progress(self, *, loses_memory: bool) -> Start:
+        """Return whether the takeover has failed, or waits for a job that hangs or depends on failed storage.
         `loses_memory`: the replica is the only copy of the guest's memory, so a slow job gets more time.
         """
+        if self.fitness.storage.failed and (self.in_attempt or self.pending):
+            return Start.BLOCKED
         if self.in_attempt:
-            return self.fitness.storage.failed or self.takeover.is_attempt_overdue(loses_memory=loses_memory)
-        return self.fitness.storage.failed and bool(self.pending)
+            return Start.BLOCKED if self.takeover.is_attempt_overdue(loses_memory=loses_memory) else Start.PENDING
+        return Start.FAILED if self.failure else Start.PENDING
 
     @property
     def may_relinquish(self) -> bool:

@@ -1,23 +1,17 @@
 """The timers with which a pair's secondary decides to relinquish a guest that it cannot start. Pure.
 
-A takeover lasts from a claim or a handover until the guest runs. An *attempt* is one job that syncs the volumes for the
-claim, or that starts the guest. See docs/design/switchover.md.
+A takeover lasts from a claim or a handover until the guest runs. ha/takeover.py has the decision.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-# ns from the former owner's request to boot the guest until a failure counts. A boot loses the guest's memory, so the
-# start is retried here first.
-BOOT_GRACE_NS = 3_000_000_000
-# ns for which such a request counts. A host that has stopped asking may have failed again.
+from checkpointd.ha.takeover import FormerOwner, attempt_limit
+
+# ns for which the former owner's request to boot counts. A host that has stopped asking may have failed again.
 BOOT_EXPIRY_NS = 30_000_000_000
-# ns after which an attempt counts as hung, although the storage is not known to have failed.
-ATTEMPT_LIMIT_NS = 60_000_000_000
-# The same, if a relinquish would lose the guest's memory. It exceeds the time that xl may take to restore a domain.
-BOOT_ATTEMPT_LIMIT_NS = 300_000_000_000
-# ns of a gap between two ticks that count towards that limit. The job may have been stopped with the whole process.
+# ns of a gap between two ticks that count towards an attempt. The job may have been stopped with the whole process.
 TICK_COUNTED_NS = 1_000_000_000
 # ns between two cancellations. One that fails or is too late must not keep the start from being retried.
 CANCEL_RETRY_NS = 5_000_000_000
@@ -53,12 +47,10 @@ class TakeoverTimers:
         self.boot_request_ns, self.next_cancel_ns = None, self.now_ns + CANCEL_RETRY_NS
 
     def is_attempt_overdue(self, *, loses_memory: bool) -> bool:
-        limit_ns = BOOT_ATTEMPT_LIMIT_NS if loses_memory else ATTEMPT_LIMIT_NS
-        return self.attempt_ns is not None and self.attempt_ns >= limit_ns
+        return self.attempt_ns is not None and self.attempt_ns >= attempt_limit(loses_memory=loses_memory)
 
-    @property
-    def is_boot_due(self) -> bool:
-        """Whether the former owner has asked to boot the guest at least BOOT_GRACE_NS ago, and still asks."""
-        if self.now_ns - self.last_request_ns > BOOT_EXPIRY_NS:
-            return False
-        return self.boot_request_ns is not None and self.now_ns - self.boot_request_ns >= BOOT_GRACE_NS
+    def boot_request(self) -> tuple[FormerOwner, int]:
+        """Return what the former owner's requests to boot the guest show, and the ns since the first of them."""
+        if self.boot_request_ns is None or self.now_ns - self.last_request_ns > BOOT_EXPIRY_NS:
+            return FormerOwner.NOTHING, 0
+        return FormerOwner.DISKS, self.now_ns - self.boot_request_ns

@@ -10,7 +10,7 @@ from itertools import count
 
 import pytest
 
-from checkpointd.cluster.machine import lifecycle, problems, reconciler
+from checkpointd.cluster.machine import lifecycle, limits, problems
 from checkpointd.ha.schema import Desired
 from checkpointd.ha.term import Cause
 from tests.support.simulation.cluster import Cluster
@@ -121,7 +121,7 @@ def test_configure_of_stopped_guest_takes_effect_at_its_start() -> None:
 
 @pytest.mark.parametrize("command", ["stop-guest", "configure larger"])
 def test_request_that_guest_ignores_is_cancelled(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconciler, "SHUTDOWN_LIMIT", 5 * SECOND)
+    monkeypatch.setattr(limits, "SHUTDOWN_LIMIT", 5 * SECOND)
     world = after(command)
     world.guest_ignores_shutdown, record = True, world.etcd.record
     world.settle()

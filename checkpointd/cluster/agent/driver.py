@@ -28,7 +28,7 @@ from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.machine.placement import NO_REPORT
-from checkpointd.cluster.machine.reconciler import Reconciler
+from checkpointd.cluster.machine.rules.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport, MemberReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer

@@ -6,6 +6,7 @@ import shlex
 from typing import Final
 
 from checkpointd.ha.term import TermRecord
+from checkpointd.util.errors import BUG_HINT
 from checkpointd.util.problem import Problem
 
 NO_QUORUM: Final = Problem(
@@ -60,6 +61,10 @@ PAUSED: Final = Problem(
     "guest-paused", "The guest was paused by an operator, so it is not protected.", "Run `xl unpause` on its host."
 )
 MOVE_QUEUED: Final = Problem("move-queued", "The move waits until another guest is protected again.")
+
+
+def unsafe_action(action: str, rule: str) -> Problem:
+    return Problem("internal-error", f"Internal error: {action} is not executed, because {rule}.", BUG_HINT)
 
 
 def drain_blocked(refusal: Problem | None) -> Problem:

@@ -11,7 +11,7 @@ from tests.support.oracles.durability import KEYS
 from tests.support.rigs.maintenance import TIMEOUTS, MaintainedCluster
 from tests.support.rigs.namespace_cluster import in_box
 
-SHORT_GRACE = "from checkpointd.cluster.machine import reconciler; reconciler.PEER_GRACE //= 20"  # for an absent host
+SHORT_GRACE = "from checkpointd.cluster.machine import limits; limits.PEER_GRACE //= 20"  # for an absent host
 
 
 @pytest.mark.slow

@@ -12,11 +12,12 @@ from unittest.mock import patch
 import pytest
 
 from checkpointd.devices.block import io_stall
+from checkpointd.ha import takeover
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.secondary.machine import SecondaryState, takeover
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.processes import until
@@ -30,7 +31,7 @@ STEPS = ("sync_for_failover", "hand_over")
 
 @pytest.fixture
 def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryLab]:
-    monkeypatch.setattr(takeover, "BOOT_GRACE_NS", 0)
+    monkeypatch.setattr(takeover, "RETRY_GRACE", 0)
     (tmp_path / "xvda").write_bytes(bytes(SIZE))
     (tmp_path / "owner").write_bytes(DATA.ljust(SIZE, b"\0"))
     with lab_in(tmp_path) as lab:
@@ -125,7 +126,7 @@ def test_owner_boots_while_storage_hangs_and_the_late_start_runs_nothing(
         until(probed.is_set, "the probe")
         monkeypatch.setattr(io_stall, "LIMIT", 0)
         monkeypatch.setattr(io_stall, "BOOT_WAIT", 0)
-        monkeypatch.setattr(takeover, "BOOT_ATTEMPT_LIMIT_NS", 0)
+        monkeypatch.setattr(takeover, "LAST_COPY_ATTEMPT_LIMIT", 0)
         until(lambda: ask_to_boot(lab) is None, "the consent")
         monkeypatch.undo()
     await_jobs(lab)
@@ -144,7 +145,7 @@ def test_handover_is_declined_while_storage_hangs_and_the_late_start_runs_nothin
     with hanging(GuestDisks, step) as entered:
         until(lambda: is_declined() or entered.is_set(), "the hang")
         assert not is_declined()
-        monkeypatch.setattr(takeover, "ATTEMPT_LIMIT_NS", 0)
+        monkeypatch.setattr(takeover, "ATTEMPT_LIMIT", 0)
         until(is_declined, "the reply")
     await_jobs(lab)
     assert lab.secondary.hypervisor.started == []

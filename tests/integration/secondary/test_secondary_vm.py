@@ -16,7 +16,7 @@ from checkpointd.admin import daemons, ownership_commands
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.net.packet_feed import FeedRecord, RecordKind
 from checkpointd.devices.net.packets import Datagram, Packet
-from checkpointd.ha import start_gate
+from checkpointd.ha import start_gate, takeover
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import FailoverRecord
@@ -25,7 +25,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, NoCompleteCheckpo
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.secondary.disk import files
-from checkpointd.secondary.machine import SecondaryState, takeover
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, OwnershipError
@@ -455,7 +455,7 @@ def test_failed_boot_is_relinquished_unless_the_start_gate_has_admitted_it(
         fail()
 
     monkeypatch.setattr(EmbeddedRestorer, "boot", boot)
-    monkeypatch.setattr(takeover, "BOOT_GRACE_NS", 0)
+    monkeypatch.setattr(takeover, "RETRY_GRACE", 0)
     (pair.lab.directory / "owner").write_bytes(b"Confirmed".ljust(SIZE, b"\0"))
     pair.ack_output()
     pair.vm.before["promote"] = pair.vm.crash

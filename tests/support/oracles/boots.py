@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
-from checkpointd.cluster.machine.reconciler import PEER_GRACE
+from checkpointd.cluster.machine.limits import PEER_GRACE
 from checkpointd.daemon.history import COLO_STATES, StateChange
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.units import SECOND

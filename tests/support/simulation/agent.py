@@ -10,7 +10,7 @@ from checkpointd.cluster.agent.driver import EVIDENCE_VALID_NS
 from checkpointd.cluster.agent.heartbeat import LEASE_TTL
 from checkpointd.cluster.local.domains import ADMISSION_WAIT
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine.reconciler import Reconciler
+from checkpointd.cluster.machine.rules.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport, MemberReport
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.ha.requests import AgentPoll

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from checkpointd.cluster import summary
-from checkpointd.cluster.machine import actions, placement, reconciler, standby_choice
+from checkpointd.cluster.machine import actions, authority, copies, limits, placement, safety, situation, standby_choice
+from checkpointd.cluster.machine.rules import down, moves, promotion, reconciler, running, standby, standby_loss
+from checkpointd.cluster.machine.situation import Situation
 from checkpointd.cluster.machine.standby_choice import StandbyChoice
-from checkpointd.cluster.reports import DomainState
+from checkpointd.cluster.machine.waits import Decision, Timer, Timers
+from checkpointd.cluster.reports import DomainState, ReplicaState
 from checkpointd.daemon import protection, status
 from checkpointd.ha import permits, start_rules
 from checkpointd.ha.fencing.base import FenceResult
@@ -39,7 +42,15 @@ from tests.support.simulation.host import FAULT, UNREACHABLE
 from tests.support.simulation.primary import Engine
 from tests.support.simulation.secondary import Secondary
 
-Step = reconciler._GuestStep
+
+def _replace_rule(patch: pytest.MonkeyPatch, old: object, new: Callable[[Situation], Decision]) -> None:
+    rules = {phase: tuple(new if rule is old else rule for rule in rules) for phase, rules in reconciler.RULES.items()}
+    patch.setattr(reconciler, "RULES", rules)
+
+
+def skip_the_safety_check(patch: pytest.MonkeyPatch) -> None:
+    """Harmless by itself. Without it, that check would stop the bug that is planted with it."""
+    patch.setattr(safety, "violated_rule", lambda *_: None)
 
 
 def promote_before_the_fence_is_confirmed(patch: pytest.MonkeyPatch) -> None:
@@ -247,7 +258,8 @@ def forget_claim_at_restart(patch: pytest.MonkeyPatch) -> None:
 
 
 def boot_after_a_read(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Step, "_boot", lambda self: actions.BootGuest(self.uuid, self.spec))
+    skip_the_safety_check(patch)
+    patch.setattr(down, "_boot", lambda s: actions.BootGuest(s.uuid, s.spec))
     patch.setattr(ClusterHost, "check_boot", lambda self: None if self.agent.quorum else UNREACHABLE)
 
 
@@ -274,16 +286,15 @@ def permit_a_boot_before_the_up_to_date_flag_is_cleared(patch: pytest.MonkeyPatc
 
 
 def take_back_after_a_timeout(patch: pytest.MonkeyPatch) -> None:
-    original = Step._as_former_owner
+    def end_old_domain(s: Situation) -> Decision:
+        if s.local.domain is DomainState.RUNNING and not s.local.engine:
+            return actions.UnblockOutput(s.uuid)
+        if s.local.held and not s.wait(Timer.PHASE, limits.PEER_GRACE):
+            return actions.ResumeGuest(s.uuid)
+        return standby.end_old_domain(s)
 
-    def as_former_owner(self: Any) -> actions.Action | None:
-        if self.local.domain is DomainState.RUNNING and not self.local.engine:
-            return actions.UnblockOutput(self.uuid)
-        if self.local.held and self._has_lasted("waiting", reconciler.PEER_GRACE):
-            return actions.ResumeGuest(self.uuid)
-        return original(self)
-
-    patch.setattr(Step, "_as_former_owner", as_former_owner)
+    skip_the_safety_check(patch)
+    _replace_rule(patch, standby.end_old_domain, end_old_domain)
 
 
 def keep_the_permit_of_a_stopped_guest(patch: pytest.MonkeyPatch) -> None:
@@ -301,7 +312,7 @@ def take_a_partial_replica_for_a_final_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_a_restore(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(reconciler, "_is_ahead", lambda *_: False)
+    patch.setattr(authority, "is_ahead_of_etcd", lambda *_: False)
 
 
 # -------------------------------------------------------------------- under partial failures
@@ -354,11 +365,11 @@ def ignore_the_owners_position(patch: pytest.MonkeyPatch) -> None:
 
 
 def leave_an_override_unpublished(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Step, "publish_override", lambda _: None)
+    patch.setattr(authority, "pending_override", lambda *_: None)
 
 
 def retry_a_failing_boot_forever(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Step, "_must_move_to_boot", lambda _: False)
+    patch.setattr(down, "_must_move_to_boot", lambda _: False)
 
 
 def hold_down_a_guest_that_cannot_serve(patch: pytest.MonkeyPatch) -> None:
@@ -398,17 +409,17 @@ def invalidate_the_replica_while_both_disks_hang(patch: pytest.MonkeyPatch) -> N
 
 
 def remove_the_standby_when_the_engine_dies(patch: pytest.MonkeyPatch) -> None:
-    original = Step._start_engine
+    original = running._start_engine
 
-    def start_engine(self: Any, standby: str) -> actions.Action | None:
-        is_removed = self.local.output_blocked and not self.obstacle
-        return self._standby_failed(standby, FAULT) if is_removed else original(self, standby)
+    def start_engine(s: Situation, standby: str) -> Decision:
+        is_removed = s.local.output_blocked and not s.obstacle
+        return standby_loss.drop_standby(s, standby, FAULT) if is_removed else original(s, standby)
 
-    patch.setattr(Step, "_start_engine", start_engine)
+    patch.setattr(running, "_start_engine", start_engine)
 
 
 def keep_a_guest_whose_start_is_blocked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Step, "_can_take_back", lambda *_: False)
+    patch.setattr(promotion, "_can_take_back", lambda *_: False)
 
 
 def release_output_to_a_restarted_secondary(patch: pytest.MonkeyPatch) -> None:
@@ -417,12 +428,28 @@ def release_output_to_a_restarted_secondary(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_a_guest_in_the_term_of_its_boot(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Step, "_must_return_to", lambda *_: False)
+    original = promotion.settle_first_boot
+    _replace_rule(patch, original, lambda s: original(s) if s.local.domain is DomainState.RUNNING else None)
 
 
 def boot_while_a_relinquish_is_in_flight(patch: pytest.MonkeyPatch) -> None:
     original = vars(Ownership)["awaits_etcd"].fget
     patch.setattr(Ownership, "awaits_etcd", property(lambda self: self.failover is not None and original(self)))
+
+
+def restart_a_wait_while_evidence_is_missing(patch: pytest.MonkeyPatch) -> None:
+    original = Timers.update
+    patch.setattr(
+        Timers, "update", lambda self, timer, condition, paused=False: original(self, timer, not paused and condition)
+    )
+
+
+def await_an_unfit_standby_that_has_claimed(patch: pytest.MonkeyPatch) -> None:
+    def assess(*arguments: object) -> copies.Copy:
+        copy = copies.assess(*arguments)
+        return replace(copy, cannot_take_over=False) if copy.replica is ReplicaState.CLAIMED else copy
+
+    patch.setattr(situation, "assess", assess)
 
 
 def trust_an_unsynced_intent(patch: pytest.MonkeyPatch) -> None:
@@ -451,5 +478,5 @@ def never_keep_a_drained_host(patch: pytest.MonkeyPatch) -> None:
 
 
 def hand_over_only_to_an_undrained_host(patch: pytest.MonkeyPatch) -> None:
-    original = Step._switch_over
-    patch.setattr(Step, "_switch_over", lambda self, standby: None if standby.drain else original(self, standby))
+    original = moves._switch_over
+    patch.setattr(moves, "_switch_over", lambda s, standby: None if standby.drain else original(s, standby))

@@ -13,7 +13,7 @@ from typing import Any
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
-from checkpointd.cluster.machine.reconciler import Reconciler
+from checkpointd.cluster.machine.rules.reconciler import Reconciler
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from checkpointd.admin.cluster import maintenance
-from checkpointd.cluster.machine.reconciler import PEER_GRACE
+from checkpointd.cluster.machine.limits import PEER_GRACE
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.schema import Drain
 from checkpointd.ha.term import Cause

@@ -10,10 +10,9 @@ import pytest
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.cluster.local.daemon_replies import DaemonReplies
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import lifecycle, replacement
-from checkpointd.cluster.machine import reconciler as r
+from checkpointd.cluster.machine import lifecycle, limits, replacement
 from checkpointd.cluster.machine.placement import Placement
-from checkpointd.cluster.machine.reconciler import Reconciler
+from checkpointd.cluster.machine.rules.reconciler import Reconciler
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -160,7 +159,7 @@ def test_poweroff_shuts_the_guest_down_during_the_sync_of_its_memory() -> None:
 def test_switchover_fails_once_the_standby_has_refused_the_memory_for_a_while() -> None:
     spec, reconciler = replace(DISKS_SPEC, move_to=B.id), Reconciler()
     current = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU, memory_obstacle=NO_CPU))
-    assert first_action(current, reconciler) == (a.UpdateSpec(UUID, spec, DISKS_SPEC), r.PEER_GRACE)
+    assert first_action(current, reconciler) == (a.UpdateSpec(UUID, spec, DISKS_SPEC), limits.PEER_GRACE)
     assert NO_CPU.message in str(reconciler.problem(UUID))
 
 
@@ -197,10 +196,10 @@ def test_refused_memory_reboots_the_guest_only_if_its_host_shuts_down() -> None:
     current, reconciler = mirrored(spec, replace(RAISED, memory_refusal=NO_CPU, memory_obstacle=NO_CPU)), Reconciler()
     assert [reconciler.step(drained(current, A), now * SECOND) for now in (0, 3600)] == [[], []]
     expected = a.UpdateSpec(UUID, spec, replace(spec, shutdown=Shutdown.RESTART, move_to=B.id))
-    assert first_action(drained(current, A, Drain.SHUTDOWN)) == (expected, r.PEER_GRACE)
+    assert first_action(drained(current, A, Drain.SHUTDOWN)) == (expected, limits.PEER_GRACE)
 
 
-@pytest.mark.parametrize(("up_to_date", "limit"), [(True, r.PROCESS_LIMIT), (False, r.PEER_GRACE)])
+@pytest.mark.parametrize(("up_to_date", "limit"), [(True, limits.PROCESS_LIMIT), (False, limits.PEER_GRACE)])
 def test_owner_boots_the_guest_itself_only_if_the_standby_does_not_claim_it(*, up_to_date: bool, limit: int) -> None:
     spec = replace(REBOOTING, ended=EndReason.POWEROFF)
     current = view(PAIRED, spec, domain=DomainState.ABSENT, end=EndReason.POWEROFF)
@@ -258,7 +257,10 @@ def test_standby_reserves_the_memory_that_it_has_not_allocated(
     status = ReplicaStatus(
         uuid=UUID, state=state, since=0, copy_to_promote=copy, reserved_bytes=GIB, replica_bytes=allocated
     )
-    assert DaemonReplies(primaries={}, is_secondary_unresponsive=False, replicas={UUID: status}).memory_balance == -reserved
+    assert (
+        DaemonReplies(primaries={}, is_secondary_unresponsive=False, replicas={UUID: status}).memory_balance
+        == -reserved
+    )
 
 
 def test_placement_reserves_the_memory_only_until_the_standby_does() -> None:

@@ -17,7 +17,7 @@ SHORT = 30.0  # s; a machine that delays a process for longer also exceeds the l
 DEFINITION = re.compile(r"^(\w*(?:TIMEOUT|GRACE|PATIENCE))(?:: Final)? = (\S+)", re.MULTILINE)
 UNCHANGED = {
     "cluster.agent.member_probe.TIMEOUT": "always expires for a member that is cut off; the probe is repeated",
-    "cluster.machine.reconciler.ERROR_GRACE": "a delay, which always passes",
+    "ha.takeover.RETRY_GRACE": "a delay, which always passes",
     "devices.block.nbd_device.TIMEOUT": "the kernel applies it, and the tests have a fake",
     "devices.block.capture.nbd_machine.STOPPED_TIMEOUT": "runs only while the server is stopped by a signal",
     "devices.block.capture.nbd_server.EXIT_TIMEOUT": "the server is then killed, with the same result",

@@ -23,10 +23,10 @@ CONSTANTS = {
     "checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30,
     "checkpointd.admin.cluster.procedure.PATIENCE": 3.0,
     "checkpointd.ha.start_gate.CONNECT_TIMEOUT": 1.0,
-    "checkpointd.cluster.machine.reconciler.PEER_GRACE": 4 * SECOND,
-    "checkpointd.cluster.machine.reconciler.PROCESS_LIMIT": 15 * SECOND,
+    "checkpointd.cluster.machine.limits.PEER_GRACE": 4 * SECOND,
+    "checkpointd.cluster.machine.limits.PROCESS_LIMIT": 15 * SECOND,
     "checkpointd.cluster.machine.timers.FAILURE_MEMORY": 0,  # so that no back-off grows
-    "checkpointd.cluster.machine.reconciler.RETRY_FIRST": SECOND,
+    "checkpointd.cluster.machine.limits.RETRY_FIRST": SECOND,
 }
 
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import placement, replacement, standby_choice
-from checkpointd.cluster.machine import reconciler as r
-from checkpointd.cluster.machine.reconciler import Reconciler
+from checkpointd.cluster.machine import limits, placement, replacement, standby_choice
+from checkpointd.cluster.machine.rules.reconciler import Reconciler
+from checkpointd.cluster.machine.rules.running import ENGINE_STARTS_MAX
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST
 from checkpointd.cluster.reports import (
     DomainState,
@@ -117,7 +117,7 @@ def test_output_is_unblocked_before_placement() -> None:
     assert first_action(view(ALONE, output_blocked=True)) == (a.UnblockOutput(UUID), 0)
 
 
-@pytest.mark.parametrize(("blocked", "limit"), [(True, r.HUNG_LIMIT), (False, r.PROCESS_LIMIT)])
+@pytest.mark.parametrize(("blocked", "limit"), [(True, limits.HUNG_LIMIT), (False, limits.PROCESS_LIMIT)])
 def test_unresponsive_engine_is_stopped_after_its_limit(*, blocked: bool, limit: int) -> None:
     current = view(PAIRED, engine=engine(EngineState.UNRESPONSIVE), output_blocked=blocked)
     assert first_action(current) == (a.StopEngine(UUID), limit)
@@ -145,15 +145,15 @@ def test_unfit_owner_lets_its_standby_win_even_after_its_engine_has_died(state: 
     reconciler, unfit = Reconciler(), replace(engine(EngineState.PROTECTED), unfit=True)
     reconciler.step(view(PAIRED, engine=unfit), 0)
     current = view(PAIRED, engine=replace(unfit, state=state) if state else None, output_blocked=True)
-    assert first_action(with_replica(current), reconciler)[1] >= r.FAILOVER_LIMIT
+    assert first_action(with_replica(current), reconciler)[1] >= limits.FAILOVER_LIMIT
 
 
 def test_owner_with_failed_storage_keeps_its_standby_until_that_has_no_replica() -> None:
     reconciler = Reconciler()
     current = view(PAIRED, engine=replace(engine(EngineState.PEER_LOST), awaits_storage=True))
     for step, kept in enumerate([with_replica(current)] * 2 + [replace(current, peers={})] * 2):
-        assert (reconciler.step(kept, step * r.FAILOVER_LIMIT), code(reconciler)) == ([], "replica-kept")
-    assert reconciler.step(current, 4 * r.FAILOVER_LIMIT) == [a.StoreIntent(UUID, 6)]
+        assert (reconciler.step(kept, step * limits.FAILOVER_LIMIT), code(reconciler)) == ([], "replica-kept")
+    assert reconciler.step(current, 4 * limits.FAILOVER_LIMIT) == [a.StoreIntent(UUID, 6)]
 
 
 @pytest.mark.parametrize(
@@ -177,7 +177,7 @@ def test_slow_sync_is_not_a_failure() -> None:
 
 def test_engine_that_keeps_exiting_loses_its_standby() -> None:
     current, reconciler, now = with_peer(view(PAIRED), B, stored=StoredRecord(B.id, PAIRED)), Reconciler(), 0
-    for _ in range(r.ENGINE_STARTS_MAX):
+    for _ in range(ENGINE_STARTS_MAX):
         action, now = first_action(current, reconciler, now)
         assert action == a.StartEngine(UUID, SPEC)
         reconciler.completed(action, None, now)
@@ -339,24 +339,24 @@ def test_lost_peer_after_an_outage_of_etcd_gets_time_to_reconnect(
         pytest.param(view(WON, host=B, domain=DomainState.ABSENT, never_ran=True), id="relinquish"),
     ],
 )
-def test_wait_for_another_host_starts_again_after_an_outage(current: a.View) -> None:
+def test_outage_does_not_count_towards_the_wait_for_another_host(current: a.View) -> None:
     current, reconciler = replace(current, peers={}), Reconciler()
     assert reconciler.step(replace(current, quorum=False), 0) == []
-    assert first_action(current, reconciler, 100 * SECOND)[1] == 100 * SECOND + r.PEER_GRACE
+    assert first_action(current, reconciler, 100 * SECOND)[1] == 100 * SECOND + limits.PEER_GRACE
 
 
 def test_boot_grace_is_counted_from_quorum() -> None:
     current, reconciler = replace(view(PAIRED, domain=DomainState.ABSENT, permitted=False), peers={}), Reconciler()
     assert reconciler.step(replace(current, quorum=False), 0) == []
-    assert first_action(current, reconciler, 100 * SECOND) == (a.StoreIntent(UUID, 6), 100 * SECOND + r.PEER_GRACE)
+    assert first_action(current, reconciler, 100 * SECOND) == (a.StoreIntent(UUID, 6), 100 * SECOND + limits.PEER_GRACE)
 
 
 @pytest.mark.parametrize(
     ("standby", "wait"),
     [
-        ({"replica": ReplicaReport(state=ReplicaState.STANDBY, term=5)}, r.FAILOVER_LIMIT),
-        ({"stored": StoredRecord(B.id, PAIRED, 6)}, r.FAILOVER_LIMIT),
-        ({"replica": ReplicaReport(state=ReplicaState.UNRESPONSIVE)}, r.PEER_GRACE),
+        ({"replica": ReplicaReport(state=ReplicaState.STANDBY, term=5)}, limits.FAILOVER_LIMIT),
+        ({"stored": StoredRecord(B.id, PAIRED, 6)}, limits.FAILOVER_LIMIT),
+        ({"replica": ReplicaReport(state=ReplicaState.UNRESPONSIVE)}, limits.PEER_GRACE),
         ({"replica": ReplicaReport(state=ReplicaState.SYNCING, term=5)}, 0),
         ({}, 0),
     ],
@@ -370,10 +370,33 @@ def test_boot_waits_for_a_standby_that_can_fail_over(standby: dict[str, Any], wa
 def test_exact_clone_does_not_boot_a_guest_that_the_original_replicates(state: ReplicaState) -> None:
     reconciler, replica = Reconciler(), ReplicaReport(state=state, term=5, peer_connected=True)
     clone = view(PAIRED, domain=DomainState.ABSENT, permitted=False)
-    assert not any(reconciler.step(with_peer(clone, B, replica=replica), n * r.FAILOVER_LIMIT) for n in range(3))
+    assert not any(reconciler.step(with_peer(clone, B, replica=replica), n * limits.FAILOVER_LIMIT) for n in range(3))
     assert code(reconciler) == "host-cloned"
     rebooted = with_peer(clone, B, replica=replace(replica, peer_connected=False))
     assert first_action(rebooted)[0] == a.StoreIntent(UUID, 6)
+
+
+def test_missed_poll_does_not_let_a_clone_boot_however_long_it_has_waited() -> None:
+    reconciler, replica = Reconciler(), ReplicaReport(state=ReplicaState.STANDBY, term=5, peer_connected=True)
+    clone, late = view(PAIRED, domain=DomainState.ABSENT, permitted=False), 2 * limits.FAILOVER_LIMIT
+    assert not any(reconciler.step(with_peer(clone, B, replica=replica), now) for now in (0, late))
+    assert reconciler.step(replace(clone, peers={}), late) == []
+
+
+def test_standby_that_returns_late_has_time_to_claim_a_guest_with_io_errors() -> None:
+    damaged = replace(engine(EngineState.PEER_LOST), awaits_storage=True, fitness=FIT)
+    current, reconciler, late = view(PAIRED, engine=damaged), Reconciler(), 2 * limits.FAILOVER_LIMIT
+    assert not any(reconciler.step(replace(current, peers={}), now) for now in (0, late))
+    returned = with_peer(current, B, up_to_date=True)
+    assert first_action(returned, reconciler, late) == (a.StoreIntent(UUID, 6), late + limits.FAILOVER_LIMIT)
+
+
+def test_long_silence_of_the_owners_agent_does_not_count_while_the_standby_has_a_replica() -> None:
+    replicating = view(PAIRED, host=B, up_to_date=True, replica=ReplicaReport(state=ReplicaState.STANDBY, term=5))
+    reconciler, late = Reconciler(), 2 * limits.FAILOVER_LIMIT
+    assert not any(reconciler.step(replace(replicating, peers={}), now) for now in (0, late))
+    restarted = replace(view(PAIRED, host=B, up_to_date=True), peers={})
+    assert first_action(restarted, reconciler, late)[1] == late + limits.PEER_GRACE
 
 
 def test_guest_without_its_device_model_is_crashed_only_if_it_can_boot_again() -> None:
@@ -391,17 +414,19 @@ def test_guest_without_its_device_model_waits_for_a_takeover_only_while_one_is_p
 ) -> None:
     current = view(PAIRED, device_model_lost=True, output_blocked=True, engine=state and engine(state))
     remove_standby = a.StoreIntent(UUID, 6)
-    stale_for = r.PEER_GRACE if state is EngineState.PROTECTED else 0  # the standby's report, which shows no replica
+    stale_for = (
+        limits.PEER_GRACE if state is EngineState.PROTECTED else 0
+    )  # the standby's report, which shows no replica
     assert first_action(current) == (remove_standby, stale_for)
-    assert first_action(replace(current, peers={})) == (remove_standby, r.PEER_GRACE)
-    assert first_action(with_replica(current)) == (remove_standby, r.YIELD_LIMIT)
+    assert first_action(replace(current, peers={})) == (remove_standby, limits.PEER_GRACE)
+    assert first_action(with_replica(current)) == (remove_standby, limits.YIELD_LIMIT)
 
 
-def test_wait_for_a_takeover_without_device_model_starts_again_with_the_quorum() -> None:
+def test_wait_for_a_takeover_without_device_model_pauses_without_quorum() -> None:
     lost = replace(engine(EngineState.PROTECTED), fitness=replace(FIT, device_model=Evidence.of(REFUSAL)))
     current, reconciler = with_replica(view(PAIRED, output_blocked=True, engine=lost)), Reconciler()
     assert reconciler.step(current, 0) == reconciler.step(replace(current, quorum=False), SECOND) == []
-    assert first_action(current, reconciler, r.YIELD_LIMIT)[1] == 2 * r.YIELD_LIMIT
+    assert first_action(current, reconciler, limits.YIELD_LIMIT)[1] == 2 * limits.YIELD_LIMIT - SECOND
 
 
 def with_grown_device_model(spec: GuestSpec = SPEC) -> a.View:
@@ -435,7 +460,7 @@ def test_action_that_fails_or_has_no_effect_is_repeated_with_a_limited_back_off(
         action, now = first_action(current, reconciler, times[-1])
         reconciler.completed(action, problem, now)
         times.append(now)
-    assert times[-1] - times[-2] == r.RETRY_MAX_URGENT
+    assert times[-1] - times[-2] == limits.RETRY_MAX_URGENT
     assert reconciler.problem(UUID) == problem
 
 
@@ -490,13 +515,13 @@ def test_guest_that_runs_although_its_promotion_has_failed_is_not_relinquished()
 def test_new_owner_does_not_boot_while_its_secondary_may_be_starting_the_guest(replica: ReplicaReport | None) -> None:
     current = view(WON, host=B, domain=DomainState.ABSENT, replica=replica)
     current = replace(current, local=replace(current.local, secondary_ready=False))
-    assert first_action(current) == (a.StoreIntent(UUID, 7), r.PROCESS_LIMIT)
+    assert first_action(current) == (a.StoreIntent(UUID, 7), limits.PROCESS_LIMIT)
 
 
 def test_new_owner_does_not_boot_while_its_secondary_has_quarantined_the_replica() -> None:
     current = view(WON, host=B, domain=DomainState.ABSENT, replica=ReplicaReport(state=ReplicaState.UNRESPONSIVE))
     assert current.local.secondary_ready
-    assert first_action(current) == (a.StoreIntent(UUID, 7), r.PROCESS_LIMIT)
+    assert first_action(current) == (a.StoreIntent(UUID, 7), limits.PROCESS_LIMIT)
 
 
 def test_former_owner_keeps_its_domain_while_the_owner_cannot_run_the_guest() -> None:
@@ -854,7 +879,7 @@ def test_cause_of_a_failed_attempt_is_reported_across_terms_until_the_guest_is_p
     reconciler.step(view(PAIRED), 0)
     match source:
         case "start":
-            for _ in range(r.ENGINE_STARTS_MAX):
+            for _ in range(ENGINE_STARTS_MAX):
                 reconciler.completed(a.StartEngine(UUID, SPEC), REFUSAL, 1)
             reconciler.step(view(PAIRED), 1)
         case "exit":  # systemd has already restarted the primary
@@ -864,11 +889,11 @@ def test_cause_of_a_failed_attempt_is_reported_across_terms_until_the_guest_is_p
         case "session":
             reconciler.step(view(PAIRED, engine=replace(engine(EngineState.PEER_LOST), problem=REFUSAL)), 1)
         case _:
-            reconciler.step(with_peer(view(PAIRED), B, problem=REFUSAL), r.PEER_GRACE)
+            reconciler.step(with_peer(view(PAIRED), B, problem=REFUSAL), limits.PEER_GRACE)
     later = replace(PAIRED, term=7)
-    reconciler.step(view(later, engine=EngineReport(state=EngineState.SYNCING, term=7)), r.PEER_GRACE)
+    reconciler.step(view(later, engine=EngineReport(state=EngineState.SYNCING, term=7)), limits.PEER_GRACE)
     assert REFUSAL.message in str(reconciler.last_failure(UUID))
-    reconciler.step(view(later, engine=EngineReport(state=EngineState.PROTECTED, term=7)), r.PEER_GRACE)
+    reconciler.step(view(later, engine=EngineReport(state=EngineState.PROTECTED, term=7)), limits.PEER_GRACE)
     assert reconciler.last_failure(UUID) is None
 
 

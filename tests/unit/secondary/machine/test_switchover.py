@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from checkpointd.ha import takeover
 from checkpointd.ha.handovers import StoredHandover, superseded_domain
 from checkpointd.ha.ownership import (
     Copy,
@@ -17,8 +18,9 @@ from checkpointd.ha.ownership import (
     VolumeRecord,
 )
 from checkpointd.ha.standby.arbiter import Sender
-from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover, takeover
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover
 from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.takeover import TICK_COUNTED_NS
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.fitness import NO_EVIDENCE, Evidence, Fitness
 from checkpointd.util.problem import Problem
@@ -177,9 +179,9 @@ def test_claim_that_is_stored_before_its_cancellation_is_relinquished_in_the_nex
 
 
 def test_slow_start_is_cancelled_only_at_its_limit_and_may_still_succeed() -> None:
-    secondary, limit = in_standby(), takeover.ATTEMPT_LIMIT_NS
+    secondary, limit = in_standby(), takeover.ATTEMPT_LIMIT
     feed(secondary, HANDOVER, win_claim)
-    ticks = [ev.Tick(now, 0) for now in (0, *range(limit, 2 * limit, takeover.TICK_COUNTED_NS))]  # after a stall
+    ticks = [ev.Tick(now, 0) for now in (0, *range(limit, 2 * limit, TICK_COUNTED_NS))]  # after a stall
     assert feed(secondary, *ticks[:-1], HANDOVER) == []
     cancel = ev.CancelPromotion(1, 1, interrupts=True)
     assert cancel in feed(secondary, ticks[-1], HANDOVER)

@@ -1,0 +1,131 @@
+"""Updates a guest's timers and memory from its situation. Pure.
+
+That happens at the start of every step, so no timer depends on which rule decides.
+"""
+
+from __future__ import annotations
+
+from checkpointd.cluster.machine import limits
+from checkpointd.cluster.machine.phases import Phase
+from checkpointd.cluster.machine.restart_policy import RestartPolicy
+from checkpointd.cluster.machine.situation import Situation
+from checkpointd.cluster.machine.waits import Timer
+from checkpointd.cluster.reports import UP_TO_DATE, DomainState, EngineState, ReplicaState
+from checkpointd.ha.schema import Desired
+
+_BEFORE_FIRST_RUN = (Phase.RESTORED, Phase.PROMOTING, Phase.STARTING)
+
+
+def observe(s: Situation) -> None:
+    memory, is_owner = s.memory, s.phase is not Phase.ADOPTING and s.record.owner == s.host
+    memory.attempts.observe(s.local, s.now)
+    if s.local.stored:
+        memory.choice.observe(s.view, s.uuid, s.local.stored.record, s.now)
+    if is_owner:
+        _remember_as_owner(s)
+    elif s.phase is not Phase.ADOPTING:
+        _remember_as_other_host(s)
+    if s.obstacle:
+        s.timers.pause_policies()
+    _time_this_host(s)
+    if is_owner:
+        _time_engine(s)
+        _time_requests(s)
+    if is_owner and s.record.standby and not _is_replicating(s):
+        _time_takeover(s)
+    elif s.phase in (Phase.WITHOUT_REPLICA, Phase.PROMOTING):
+        _time_other_owner(s)
+
+
+def has_lost_device_model(s: Situation) -> bool:
+    """Return whether the guest's domain has lost its device model, and has not been handed over yet."""
+    local, engine = s.local, s.local.engine
+    if local.domain is DomainState.ABSENT or s.here.engine is EngineState.HANDED_OVER:
+        return False
+    return local.device_model_lost or (engine is not None and engine.fitness.device_model.failed)
+
+
+def is_replicated_from_elsewhere(s: Situation) -> bool:
+    """Return whether the standby still receives heartbeats for the guest, although this host has rebooted since the
+    term began. If that lasts, another machine with this host's identity runs the guest.
+    """
+    replica = s.peer.report.replica if s.record.standby and not s.local.permitted else None
+    return replica is not None and replica.term == s.record.term and replica.peer_connected
+
+
+def _remember_as_owner(s: Situation) -> None:
+    if engine := s.local.responsive_engine:
+        s.in_term.unfit = engine.unfit or s.here.storage.is_suspect
+    if s.phase not in _BEFORE_FIRST_RUN:
+        s.memory.restarts.observe(s.local.domain, s.local.end, s.now)
+
+
+def _remember_as_other_host(s: Situation) -> None:
+    s.memory.restarts, s.memory.boot_failure = RestartPolicy(), None
+    owner = s.view.peers.get(s.record.owner)
+    if owner and owner.powering_off and s.record.standby == s.host:
+        s.memory.poweroff_until = s.now + limits.SHUTDOWN_LIMIT
+
+
+def _time_this_host(s: Situation) -> None:
+    timers, local, in_outage = s.timers, s.local, s.obstacle is not None
+    timers.update(Timer.PHASE, s.phase, paused=in_outage)
+    # The agent's test pauses for each attempt to start the guest, and the timer must not.
+    timers.update(Timer.STORAGE, local.never_ran and not s.here.storage.passes_test)
+    timers.update(Timer.BOOT_FAILS, bool(s.in_term.boot_problem and not s.spec.change), paused=in_outage)
+    hangs, has_role = s.here.replica is ReplicaState.UNRESPONSIVE, s.host in (s.published.owner, s.published.standby)
+    is_awaited = has_role and local.domain is not DomainState.RUNNING and s.spec.desired is Desired.RUNNING
+    timers.update(Timer.SECONDARY, hangs and is_awaited)
+    timers.update(Timer.ATTEMPT, hangs or s.here.replica is ReplicaState.PROMOTING, paused=hangs)
+
+
+def _time_engine(s: Situation) -> None:
+    engine, in_outage = s.here.engine, s.obstacle is not None
+    if engine is EngineState.UNRESPONSIVE:  # it is replaced without a compare-and-swap
+        s.timers.update(Timer.ENGINE, engine)
+    elif engine is EngineState.SYNCING:
+        if s.peer.replica is None:
+            s.timers.update(Timer.ENGINE, "no session", paused=in_outage or not s.peer.is_reachable)
+    elif engine in (None, EngineState.HANDED_OVER) and s.phase in (Phase.RUNNING, Phase.REBOOTING):
+        s.timers.update(Timer.ENGINE, engine or "absent", paused=in_outage)
+
+
+def _time_requests(s: Situation) -> None:
+    local, target, engine = s.local, s.spec.move_to, s.local.engine
+    is_blocked = s.obstacle is not None or local.held or s.memory.switching
+    s.timers.update(Timer.SHUTDOWN, s.spec.shutdown is not None and s.here.has_domain, paused=is_blocked)
+    s.timers.update(Timer.MEMORY_OBSTACLE, engine is not None and engine.memory_obstacle is not None)
+    if target and (is_blocked or all(host.id != target for host in s.step.placement.candidates(s.uuid))):
+        s.timers.update(Timer.MOVE_TARGET, target, paused=is_blocked)
+
+
+def _is_replicating(s: Situation) -> bool:
+    """Return whether the owner's standby has no reason to take the guest over."""
+    if has_lost_device_model(s):
+        return False
+    is_syncing = s.here.engine is EngineState.SYNCING and s.here.has_domain and not s.here.storage.is_suspect
+    return is_syncing or s.here.engine in UP_TO_DATE or is_replicated_from_elsewhere(s)
+
+
+def _time_takeover(s: Situation) -> None:
+    """Time an owner's wait for its standby."""
+    timers, standby, in_outage = s.timers, s.peer, s.obstacle is not None
+    is_silent = not standby.is_reachable or standby.replica is ReplicaState.UNRESPONSIVE
+    timers.update(Timer.TAKEOVER, s.record.standby, paused=in_outage)
+    timers.update(Timer.PEER_SILENT, is_silent, paused=in_outage)
+    timers.update(Timer.PEER_UNFIT, is_silent or standby.cannot_take_over, paused=in_outage or is_silent)
+    may_boot = standby.report.up_to_date and not standby.may_have_replica
+    timers.update(Timer.PEER_IDLE, is_silent or may_boot, paused=in_outage or is_silent or standby.cannot_take_over)
+
+
+def _time_other_owner(s: Situation) -> None:
+    """Time a standby's wait for its owner, or a new owner's wait for the former one."""
+    timers, peer, in_outage = s.timers, s.peer, s.obstacle is not None
+    if s.phase is Phase.PROMOTING:
+        is_unfit = peer.cannot_resume or peer.engine is not None
+    else:
+        is_unfit = peer.report.output_blocked and peer.engine in (None, EngineState.UNRESPONSIVE)
+    is_silent = not peer.is_reachable
+    timers.update(Timer.PEER_SILENT, is_silent, paused=in_outage)
+    timers.update(Timer.PEER_UNFIT, is_silent or is_unfit, paused=in_outage or is_silent)
+    timers.update(Timer.PEER_STORAGE, is_silent or peer.storage.is_suspect, paused=in_outage or is_silent)
