@@ -47,6 +47,11 @@ class Copy:
     cannot_take_over: bool = False  # as the standby
     cannot_resume: bool = False  # as a former owner, after a relinquish
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether the state of its replica is unknown, because the agent or the secondary does not respond."""
+        return not self.is_reachable or self.replica is ReplicaState.UNRESPONSIVE
+
 
 def assess(host: HostReport | None, uuid: str, record: TermRecord) -> Copy:
     """Return the state of the guest's copy on a host with this report; None: its agent has not replied."""

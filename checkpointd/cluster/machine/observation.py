@@ -6,12 +6,14 @@ That happens at the start of every step, so no timer depends on which rule decid
 from __future__ import annotations
 
 from checkpointd.cluster.machine import limits
+from checkpointd.cluster.machine.copies import Storage
 from checkpointd.cluster.machine.phases import Phase
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.machine.situation import Situation
 from checkpointd.cluster.machine.waits import Timer
 from checkpointd.cluster.reports import UP_TO_DATE, DomainState, EngineState, ReplicaState
 from checkpointd.ha.schema import Desired
+from checkpointd.ha.term import HostId
 
 _BEFORE_FIRST_RUN = (Phase.RESTORED, Phase.PROMOTING, Phase.STARTING)
 
@@ -25,7 +27,7 @@ def observe(s: Situation) -> None:
         _remember_as_owner(s)
     elif s.phase is not Phase.ADOPTING:
         _remember_as_other_host(s)
-    if s.obstacle:
+    if s.obstacle or not s.peer.is_reachable:
         s.timers.pause_policies()
     _time_this_host(s)
     if is_owner:
@@ -35,6 +37,8 @@ def observe(s: Situation) -> None:
         _time_takeover(s)
     elif s.phase in (Phase.WITHOUT_REPLICA, Phase.PROMOTING):
         _time_other_owner(s)
+    elif s.phase is Phase.STANDBY and s.here.replica is ReplicaState.UNRESPONSIVE:  # it may have no replica
+        s.timers.pause(Timer.PEER_SILENT, Timer.PEER_UNFIT, Timer.PEER_STORAGE)
 
 
 def has_lost_device_model(s: Situation) -> bool:
@@ -53,6 +57,17 @@ def is_replicated_from_elsewhere(s: Situation) -> bool:
     return replica is not None and replica.term == s.record.term and replica.peer_connected
 
 
+def cannot_resume_yet(s: Situation) -> bool:
+    """Return whether the former owner is not known to be able to resume the guest. A claim without memory may be due to
+    its storage, so its agent's test is then awaited, which follows the engine's exit.
+    """
+    return s.peer.cannot_resume or (bool(s.local.pending_boots) and s.peer.engine is not None)
+
+
+def is_candidate(s: Situation, host: HostId) -> bool:
+    return any(each.id == host for each in s.step.placement.candidates(s.uuid))
+
+
 def _remember_as_owner(s: Situation) -> None:
     if engine := s.local.responsive_engine:
         s.in_term.unfit = engine.unfit or s.here.storage.is_suspect
@@ -69,7 +84,7 @@ def _remember_as_other_host(s: Situation) -> None:
 
 def _time_this_host(s: Situation) -> None:
     timers, local, in_outage = s.timers, s.local, s.obstacle is not None
-    timers.update(Timer.PHASE, s.phase, paused=in_outage)
+    timers.update(Timer.PHASE, s.phase, paused=in_outage and s.phase is not Phase.ENDING)  # StopEngine needs no etcd
     # The agent's test pauses for each attempt to start the guest, and the timer must not.
     timers.update(Timer.STORAGE, local.never_ran and not s.here.storage.passes_test)
     timers.update(Timer.BOOT_FAILS, bool(s.in_term.boot_problem and not s.spec.change), paused=in_outage)
@@ -80,23 +95,27 @@ def _time_this_host(s: Situation) -> None:
 
 
 def _time_engine(s: Situation) -> None:
-    engine, in_outage = s.here.engine, s.obstacle is not None
-    if engine is EngineState.UNRESPONSIVE:  # it is replaced without a compare-and-swap
-        s.timers.update(Timer.ENGINE, engine)
-    elif engine is EngineState.SYNCING:
-        if s.peer.replica is None:
-            s.timers.update(Timer.ENGINE, "no session", paused=in_outage or not s.peer.is_reachable)
-    elif engine in (None, EngineState.HANDED_OVER) and s.phase in (Phase.RUNNING, Phase.REBOOTING):
-        s.timers.update(Timer.ENGINE, engine or "absent", paused=in_outage)
+    timers, engine, in_outage = s.timers, s.here.engine, s.obstacle is not None
+    timers.update(Timer.ENGINE_HUNG, engine is EngineState.UNRESPONSIVE)
+    if engine is EngineState.UNRESPONSIVE or (engine is EngineState.SYNCING and s.peer.is_silent):
+        timers.pause(Timer.ENGINE)
+    elif engine is EngineState.HANDED_OVER or (engine is EngineState.SYNCING and s.peer.replica is None):
+        timers.update(Timer.ENGINE, engine, paused=in_outage)
+    elif engine is None and s.local.domain not in (DomainState.ABSENT, DomainState.ENDED):
+        timers.update(Timer.ENGINE, "absent", paused=in_outage)
 
 
 def _time_requests(s: Situation) -> None:
-    local, target, engine = s.local, s.spec.move_to, s.local.engine
-    is_blocked = s.obstacle is not None or local.held or s.memory.switching
-    s.timers.update(Timer.SHUTDOWN, s.spec.shutdown is not None and s.here.has_domain, paused=is_blocked)
-    s.timers.update(Timer.MEMORY_OBSTACLE, engine is not None and engine.memory_obstacle is not None)
-    if target and (is_blocked or all(host.id != target for host in s.step.placement.candidates(s.uuid))):
-        s.timers.update(Timer.MOVE_TARGET, target, paused=is_blocked)
+    target, engine, in_outage = s.spec.move_to, s.local.engine, s.obstacle is not None
+    was_asked = s.now <= s.in_term.next_shutdown_request
+    s.timers.update(Timer.SHUTDOWN, s.spec.shutdown is not None, paused=in_outage or not was_asked)
+    is_next = s.is_shutting_down or (target is not None and target == s.record.standby)
+    if in_outage or s.memory.switching:
+        s.timers.pause(Timer.MOVE_BLOCKED)
+    elif is_next and engine and engine.memory_obstacle:
+        s.timers.update(Timer.MOVE_BLOCKED, "memory")
+    elif target and not is_candidate(s, target):
+        s.timers.update(Timer.MOVE_BLOCKED, target)
 
 
 def _is_replicating(s: Situation) -> bool:
@@ -108,24 +127,30 @@ def _is_replicating(s: Situation) -> bool:
 
 
 def _time_takeover(s: Situation) -> None:
-    """Time an owner's wait for its standby."""
-    timers, standby, in_outage = s.timers, s.peer, s.obstacle is not None
-    is_silent = not standby.is_reachable or standby.replica is ReplicaState.UNRESPONSIVE
-    timers.update(Timer.TAKEOVER, s.record.standby, paused=in_outage)
-    timers.update(Timer.PEER_SILENT, is_silent, paused=in_outage)
-    timers.update(Timer.PEER_UNFIT, is_silent or standby.cannot_take_over, paused=in_outage or is_silent)
-    may_boot = standby.report.up_to_date and not standby.may_have_replica
-    timers.update(Timer.PEER_IDLE, is_silent or may_boot, paused=in_outage or is_silent or standby.cannot_take_over)
+    """Time an owner's wait for its standby. The time in which it keeps that host's copy in any case does not count."""
+    timers, standby = s.timers, s.peer
+    may_have_copy = standby.is_silent or standby.may_have_replica or standby.report.up_to_date
+    is_kept = may_have_copy and s.here.storage is Storage.STALLED and s.spec.desired is Desired.RUNNING
+    is_paused = is_kept or s.obstacle is not None
+    timers.update(Timer.TAKEOVER, s.record.standby, paused=is_paused)
+    timers.update(Timer.PEER_SILENT, standby.is_silent, paused=s.obstacle is not None)
+    if standby.is_silent:
+        timers.pause(Timer.PEER_UNFIT, Timer.PEER_IDLE)
+    else:
+        may_boot = standby.report.up_to_date and not standby.may_have_replica
+        timers.update(Timer.PEER_UNFIT, standby.cannot_take_over, paused=is_paused)
+        timers.update(Timer.PEER_IDLE, may_boot, paused=is_paused or standby.cannot_take_over)
 
 
 def _time_other_owner(s: Situation) -> None:
     """Time a standby's wait for its owner, or a new owner's wait for the former one."""
     timers, peer, in_outage = s.timers, s.peer, s.obstacle is not None
-    if s.phase is Phase.PROMOTING:
-        is_unfit = peer.cannot_resume or peer.engine is not None
-    else:
-        is_unfit = peer.report.output_blocked and peer.engine in (None, EngineState.UNRESPONSIVE)
-    is_silent = not peer.is_reachable
-    timers.update(Timer.PEER_SILENT, is_silent, paused=in_outage)
-    timers.update(Timer.PEER_UNFIT, is_silent or is_unfit, paused=in_outage or is_silent)
-    timers.update(Timer.PEER_STORAGE, is_silent or peer.storage.is_suspect, paused=in_outage or is_silent)
+    timers.update(Timer.PEER_SILENT, not peer.is_reachable, paused=in_outage)
+    if not peer.is_reachable:
+        timers.pause(Timer.PEER_UNFIT, Timer.PEER_STORAGE)
+        return
+    is_blocked = peer.report.output_blocked and peer.engine in (None, EngineState.UNRESPONSIVE)
+    timers.update(
+        Timer.PEER_UNFIT, cannot_resume_yet(s) if s.phase is Phase.PROMOTING else is_blocked, paused=in_outage
+    )
+    timers.update(Timer.PEER_STORAGE, peer.storage.is_suspect, paused=in_outage)

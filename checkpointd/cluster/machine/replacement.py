@@ -83,16 +83,19 @@ class Replacement:
         self._unfit, self._slow = HoldDown(*UNFIT_HOLD_DOWN), HoldDown(*SLOW_HOLD_DOWN)
         self._record: TermRecord | None = None
         self._fault: Problem | None = None
-        self._observed = 0
+        self._observed: int | None = None  # the time of the last call, unless that has paused
         # The time with each kind of fault, less half of the time without, so that a fault that flaps adds up too.
         self._unfit_for = self._slow_for = 0
 
-    def observe(self, record: TermRecord, fault: Problem | None, now: int, *, protected: bool) -> int | None:
+    def observe(
+        self, record: TermRecord, fault: Problem | None, now: int, *, protected: bool, paused: bool = False
+    ) -> int | None:
         """Record the present `fault` of the standby in `record`, and whether the guest is `protected`. Return the time
-        in ns at which to replace the standby if the fault lasts; None if there is no fault.
+        in ns at which to replace the standby if the fault lasts; None if there is no fault. `paused`: the time until
+        the next call counts neither for nor against the standby.
         """
         if record == self._record:
-            elapsed, was_slow = now - self._observed, self._fault == STANDBY_SLOW
+            elapsed, was_slow = 0 if self._observed is None else now - self._observed, self._fault == STANDBY_SLOW
             self._unfit_for = _added(self._unfit_for, elapsed, UNFIT_LIMIT, is_present=is_unfit(self._fault))
             self._slow_for = _added(self._slow_for, elapsed, SLOW_LIMIT, is_present=was_slow)
         else:
@@ -102,7 +105,7 @@ class Replacement:
             self._unfit_for, self._slow_for, self.last_fault = 0, 0, None
         if self._has_lasted or (fault and self.last_fault is not None):
             self.last_fault = now
-        self._record, self._fault, self._observed = record, fault, now
+        self._record, self._fault, self._observed = record, fault, None if paused else now
         if record.standby and protected and not fault and now >= self._unfit.until:  # the last replacement has helped
             self.replaced.pop(record.standby, None)
             self._unfit.length = 0

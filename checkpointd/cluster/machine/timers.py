@@ -74,5 +74,7 @@ class OutageGrace:
         since = began if self._failing_since is None else self._failing_since
         # Only the first of several slow reads counts, or a slow etcd would prevent every failover.
         if succeeded and (self._failing_since is not None or not self._was_slow):
-            self.until = max(self.until, now + min(now - since - ETCD_DELAY, RECONNECT_MAX))
+            # An interrupted period is only completed, or an etcd that flaps would prevent every failover too.
+            length = self.until - since if self.until > since else min(now - since - ETCD_DELAY, RECONNECT_MAX)
+            self.until = now + length
         self._failing_since, self._was_slow = None if succeeded else since, now - began > ETCD_DELAY

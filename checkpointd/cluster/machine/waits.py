@@ -1,8 +1,8 @@
 """The reconciler's timers, and the waits that they limit. Pure; times are nanoseconds.
 
-A timer measures for how long a condition has held. Only evidence that the condition has ended resets it. While that
-evidence is missing, because etcd or the other host is unreachable, it pauses. So a link that flaps can lengthen a wait,
-and cannot restart it.
+A timer measures for how long a condition has held. Evidence that the condition has ended resets it. While that evidence
+is missing, because etcd, the other host or a daemon does not reply, it pauses. So a link that flaps can lengthen a
+wait, and cannot restart it.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ class Timer(StrEnum):
 
     PHASE = auto()  # the guest has been in its present phase
     STORAGE = auto()  # the volumes of a new owner have not passed their test
-    ENGINE = auto()  # the engine has been absent, hung, handed over or without a session
+    ENGINE = auto()  # the engine has been absent, handed over or without a session
+    ENGINE_HUNG = auto()  # it has not responded
     SECONDARY = auto()  # the secondary has not responded while the guest may be waiting for it
     ATTEMPT = auto()  # the secondary has been starting the guest
-    START_BLOCKED = auto()  # that start has been blocked, in total
+    START_BLOCKED = auto()  # that start has been blocked while the former owner could take the guest back
     BOOT_FAILS = auto()  # the boots of the guest's present definition have failed
     SHUTDOWN = auto()  # the guest has been asked to shut down
-    MOVE_TARGET = auto()  # the target of a switchover has been no candidate
-    MEMORY_OBSTACLE = auto()  # something has kept a mirrored guest from becoming protected
+    MOVE_BLOCKED = auto()  # the target of a move has been no candidate, or could not receive the guest's memory
     TAKEOVER = auto()  # an owner has not been replicating to its standby, which may take the guest over
     # The others run only while this host waits for its peer.
     PEER_SILENT = auto()  # the peer has not replied
@@ -91,11 +91,15 @@ class Timers:
             elapsed = clock.elapsed if clock and clock.condition == condition else 0
             self._clocks[timer] = _Clock(condition, elapsed, not paused)
 
+    def pause(self, *timers: str) -> None:
+        """Keep these timers as they are, because it is unknown whether their conditions hold."""
+        for timer in timers:
+            if clock := self._earlier.get(timer):
+                self.update(timer, clock.condition, paused=True)
+
     def pause_policies(self) -> None:
-        """Pause the timers of the policies, which are not consulted during an outage of etcd."""
-        for name, clock in self._earlier.items():
-            if not isinstance(name, Timer):
-                self.update(name, clock.condition, paused=True)
+        """Pause the timers of the policies, except those that they update in this step."""
+        self.pause(*(name for name in self._earlier if not isinstance(name, Timer)))
 
     def reset(self, timer: Timer) -> None:
         self._clocks.pop(timer, None)

@@ -9,6 +9,7 @@ from typing import Final
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, limits, problems
+from checkpointd.cluster.machine.observation import is_candidate
 from checkpointd.cluster.machine.rules.standby_loss import remove_standby
 from checkpointd.cluster.machine.situation import Situation
 from checkpointd.cluster.machine.standby_choice import SetStandby
@@ -76,7 +77,7 @@ def place(s: Situation) -> Decision:
 
 def _postpone_placement(s: Situation, standby: Host | None) -> Wait | None:
     # An outage of etcd affects every host, so it is no fault of the standby.
-    s.memory.choice.replacement.observe(s.record, None, s.now, protected=False)
+    s.memory.choice.replacement.observe(s.record, None, s.now, protected=False, paused=s.obstacle is not None)
     if s.memory.switching or (standby and not (standby.drain or s.spec.move_to or s.drain)):
         return None
     return Wait(Unlimited.OPERATOR, problems.PAUSED) if s.local.domain is DomainState.PAUSED else s.wait_for_arbiter()
@@ -86,13 +87,17 @@ def is_unavailable(s: Situation, target: HostId) -> bool:
     """Return whether the requested move to `target` has failed, because that host cannot receive the guest."""
     if target == s.record.standby and _cannot_replicate_memory(s):
         return True  # otherwise the move would return the guest to this standby after each replacement
-    return not (s.obstacle or s.wait(Timer.MOVE_TARGET, limits.PEER_GRACE))
+    return not (s.obstacle or is_candidate(s, target) or s.wait(Timer.MOVE_BLOCKED, limits.PEER_GRACE))
 
 
 def _cannot_replicate_memory(s: Situation) -> bool:
     """Return whether the standby is too slow for the guest, or an obstacle on either host keeps it mirrored."""
     engine = s.local.engine
-    return engine is not None and (engine.backs_off or not s.wait(Timer.MEMORY_OBSTACLE, limits.PEER_GRACE))
+    if engine is None:
+        return False
+    return engine.backs_off or (
+        engine.memory_obstacle is not None and not s.wait(Timer.MOVE_BLOCKED, limits.PEER_GRACE)
+    )
 
 
 def _switch_over(s: Situation, standby: Host) -> a.Action | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import limits, problems
 from checkpointd.cluster.machine.copies import Storage
+from checkpointd.cluster.machine.observation import cannot_resume_yet
 from checkpointd.cluster.machine.situation import Situation
 from checkpointd.cluster.machine.waits import Decision, Timer, Unlimited, Wait
 from checkpointd.cluster.reports import DomainState, ReplicaState
@@ -31,7 +32,8 @@ def complete_promotion(s: Situation) -> a.Action | Wait:
     if s.local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
         return s.next_term(s.host, None, Cause.BOOT)
     start, former = _assess(s, is_blocked=is_blocked)
-    outcome = takeover.decide(start, former, s.timers.elapsed(Timer.START_BLOCKED), can_boot=True)
+    waited = s.timers.elapsed(Timer.START_BLOCKED) if state else takeover.RETRY_GRACE  # no replica, so no retry
+    outcome = takeover.decide(start, former, waited, can_boot=True)
     if outcome is Outcome.RETRY:
         return _await_retry(s, former)
     if not s.in_term.promotion_cancelled:
@@ -49,7 +51,7 @@ def _observe_start(s: Situation) -> bool:
     is_stalled = s.here.storage is Storage.STALLED and not s.wait(Timer.STORAGE, limits.STORAGE_LIMIT)
     if is_blocked := hangs or is_stalled or s.here.storage is Storage.FAILED:
         s.in_term.blocked_until = s.now + limits.PEER_GRACE
-    s.timers.update(Timer.START_BLOCKED, s.in_term.blocked_until > 0, paused=not is_blocked)
+    s.timers.update(Timer.START_BLOCKED, s.in_term.blocked_until > 0, paused=not (is_blocked and _can_take_back(s)))
     return is_blocked
 
 
@@ -83,16 +85,13 @@ def _after_failed_start(s: Situation, outcome: Outcome) -> a.Action | Wait:
 
 
 def _await_former_owner(s: Situation) -> Wait | None:
-    """Wait while a former owner that has the guest's domain may become able to resume it.
-
-    A claim without memory may be due to its storage. So its agent's test is awaited, which follows the engine's exit.
-    """
-    former, is_boot = s.peer, bool(s.local.pending_boots)
+    """Wait while a former owner that has the guest's domain may become able to resume it."""
+    former = s.peer
     has_io_error = former.storage is Storage.DAMAGED and former.engine is None
-    if not former.has_domain or has_io_error or (is_boot and former.storage.is_suspect):
-        return None  # such a claim has already waited for that storage
-    is_unfit = former.cannot_resume or (is_boot and former.engine is not None)
-    return s.wait(Timer.PEER_UNFIT, limits.STORAGE_LIMIT) if is_unfit else None
+    # A claim without memory has already waited for that storage.
+    if not former.has_domain or has_io_error or (s.local.pending_boots and former.storage.is_suspect):
+        return None
+    return s.wait(Timer.PEER_UNFIT, limits.STORAGE_LIMIT) if cannot_resume_yet(s) else None
 
 
 def _can_take_back(s: Situation) -> bool:

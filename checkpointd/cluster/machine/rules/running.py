@@ -94,7 +94,7 @@ def _watch_engine(s: Situation, standby: HostId, engine: EngineReport) -> Decisi
             return wait or drop_standby(s, standby, problems.NOT_TAKEN_OVER)
         case EngineState.UNRESPONSIVE:
             limit = limits.HUNG_LIMIT if s.local.output_blocked else limits.PROCESS_LIMIT
-            return s.wait(Timer.ENGINE, limit) or a.StopEngine(s.uuid)
+            return s.wait(Timer.ENGINE_HUNG, limit) or a.StopEngine(s.uuid)
         case EngineState.SYNCING if s.peer.is_reachable and s.peer.replica is None:
             return s.wait(Timer.ENGINE, limits.PROCESS_LIMIT) or drop_standby(s, standby)
     if engine.is_at_level:

@@ -8,7 +8,7 @@ from checkpointd.cluster.machine.copies import Storage
 from checkpointd.cluster.machine.situation import Situation
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST
 from checkpointd.cluster.machine.waits import Timer, Unlimited, Wait
-from checkpointd.cluster.reports import DomainState, ReplicaState
+from checkpointd.cluster.reports import DomainState
 from checkpointd.ha.schema import Desired
 from checkpointd.ha.term import Cause, HostId
 from checkpointd.util.problem import Problem
@@ -24,7 +24,7 @@ def await_takeover(s: Situation, problem: Problem | None) -> Wait | None:
     if wait := s.wait_for_arbiter():  # the standby could not have claimed the guest
         return wait
     standby = s.peer
-    if not standby.is_reachable or standby.replica is ReplicaState.UNRESPONSIVE:
+    if standby.is_silent:
         timer, limit = Timer.PEER_SILENT, limits.PEER_GRACE
     elif not (standby.may_have_replica or (standby.report.up_to_date and s.local.has_lost_guest)):
         return None
@@ -46,7 +46,9 @@ def keep_better_copy(s: Situation) -> Wait | None:
         return kept
     if not standby.report.up_to_date:  # the report may be older than the first epoch
         return s.wait(Timer.TAKEOVER, limits.PEER_GRACE, kept.problem) if s.local.output_blocked else None
-    if s.here.storage is Storage.DAMAGED:  # the guest can run here, and the standby has only its disks
+    if (
+        s.here.storage is Storage.DAMAGED and s.local.responsive_engine
+    ):  # the guest runs, and the standby has only its disks
         timer = Timer.PEER_UNFIT if standby.cannot_take_over else Timer.PEER_IDLE
         return s.wait(timer, limits.FAILOVER_LIMIT, kept.problem)
     return kept
