@@ -77,7 +77,7 @@ def _update(site: Site) -> None:
         in_parallel(partial(systemctl, "stop", prefix), *hosts)
     in_parallel(partial(systemctl, "start", ""), *hosts)
     if site.owner and any("primary" in unit for unit in units[site.owner]) and len(hosts) > 1:
-        site.protected_on(site.owner)
+        site.protected_on(site.owner, any_level=True)
     site.client.close()
 
 

@@ -253,12 +253,14 @@ class Site(Closing):
         self.owner = host
         log(f"{host.name} has confirmed commit {self.client.confirmed}")
 
-    def protected_on(self, host: Host, *, booted: bool = False) -> dict[str, Any]:
-        """Like served_by(), and wait until the guest is protected. Return its status."""
+    def protected_on(self, host: Host, *, booted: bool = False, any_level: bool = False) -> dict[str, Any]:
+        """Like served_by(), and wait until the guest is protected. Return its status. `any_level`: in --mode disks, it
+        may be mirrored instead.
+        """
         self.served_by(host, booted=booted)
         until(lambda: not host.is_syncing, "the end of the sync")  # a polling command would slow that down
         status = host.status("--wait", "protected")
-        if status["state"] != "protected":
+        if status["state"] != (status["level"] if any_level else "protected"):
             raise LabError(f"the guest is {status['state']}")
         return status
 
