@@ -498,7 +498,7 @@ class GuestDriver:
         self._metrics.storage_stalled(stall.seconds if stall else 0)
         self._stall = self._monitor.storage_stall() if stall else None
         self._tick_fitness()
-        if self.state in REPLICATING:
+        if self.state in REPLICATING and not self.machine.awaits_flag:  # the check rewrites the record
             self._monitor.check_if_due(self._hello.info, now_ns)
         self._check_replica()
         if self.is_idle and self._worker.is_end_pending and now_ns >= self._next_end_retry_ns:

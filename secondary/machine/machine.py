@@ -465,6 +465,11 @@ class SecondaryMachine(MachineState):
         self.next_epoch = max(self.next_epoch, part.epoch + 1)
         self._emit(ev.Commit(part.epoch, write_ahead=part.needs_journal))
 
+    @property
+    def awaits_flag(self) -> bool:
+        """Whether a pending ack has to wait for the up-to-date flag, so that other writes of the record delay it."""
+        return self.session.unsent_ack is not None and self.arbiter.boots_from_disks and not self.up_to_date.is_set
+
     def _send_ack(self) -> None:
         """Send the pending ack of the last epoch, if its disk writes are durable and no claim has begun. If the arbiter
         may boot the guest from this host's disks, the ack also waits until the up-to-date flag is stored.

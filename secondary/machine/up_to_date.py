@@ -37,6 +37,10 @@ class UpToDateFlag:
     def may_be_set(self) -> bool:
         return self._flag is not _Flag.CLEAR
 
+    @property
+    def is_set(self) -> bool:
+        return self._flag is _Flag.SET
+
     def set(self) -> bool:
         """Request that the up-to-date flag be set, and return whether it is set on stable storage already."""
         if self._flag is _Flag.CLEAR:

@@ -63,9 +63,9 @@ def test_only_an_epoch_with_writes_waits_for_the_journal() -> None:
 def test_first_ack_of_a_term_follows_the_journal_and_then_the_flag() -> None:
     machine = SecondaryMachine(POLICY, STANDBY)
     feed(machine, hello(), writing(1), committed(1))
-    assert machine.writing is None
+    assert (machine.writing, machine.awaits_flag) == (None, True)
     assert feed(machine, ev.EpochDurable(1)) == [ev.SetUpToDate(1, True, epoch=1)]
-    assert store(machine) == [ack(1)]
+    assert (store(machine), machine.awaits_flag) == ([ack(1)], False)
     assert feed(machine, final(2)) == [ack(2), ev.Commit(2)]
 
 
