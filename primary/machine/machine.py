@@ -853,7 +853,9 @@ class PrimaryMachine:
         awaits_acks = len(self._in_flight) and (
             self._next.starts_resync or (ends_full_sync and self._sync_awaits_acks) or self._last_epoch_due
         )
-        if self.state not in REPLICATING or self._capture_stopped or awaits_acks:
+        # The first ack of a disk epoch also waits for the standby's record, so no pages may delay it further.
+        awaits_level = self.acked_epoch is None and self._next.takes_disk_epochs
+        if self.state not in REPLICATING or self._capture_stopped or awaits_acks or awaits_level:
             return None
         return self._in_flight.free_arena
 
@@ -983,7 +985,7 @@ class PrimaryMachine:
             nbytes = (event.pages - event.empty) * PAGE_SIZE + event.writes
             is_uncached = 2 * event.uncached >= event.pages
             self.flow.window.queued(
-                nbytes, self._now, is_uncached=is_uncached, is_mirrored=self._next.mirrors and not final
+                nbytes, self._now, is_uncached=is_uncached, is_mirrored=self._next.mirrors and event.pages > 0
             )
         else:
             # Nothing to send, but the arena owns the dirty bits of pages that the secondary already has. No earlier

@@ -56,6 +56,7 @@ class Part:
     nbytes: int
     _: KW_ONLY
     is_uncached: bool  # most of its pages were not in the delta cache
+    is_mirrored: bool  # it is pre-copy between disk epochs
     is_full: bool  # it has about `mirrored_part_bytes`, so it counts for the speed however small that is
     in_slow_start: bool  # unless it is also fast, because its time may then be mostly fixed cost
 
@@ -77,6 +78,7 @@ class Window:
         self._is_measured = False
         self._fixed_ns = 0  # the time of the last small part until its ack
         self._largest = 0  # bytes of the largest part that was acked
+        self._largest_mirrored = 0  # the same for pre-copy between disk epochs; disk writes may compress far better
         self._link_bytes = self._link_ns = 0.0  # decaying sums, of the time in which parts were in flight
         self._started = 0  # when the transmission of the first began
         self.blocked_ns = 0  # time since then that the epoch loop has spent on captures, and could not send or receive
@@ -123,7 +125,7 @@ class Window:
         """The size limit in bytes for a pre-copy part while disk epochs release the guest's output."""
         part_ns = max(MIRRORED_PART_NS, MIRRORED_PART_COSTS * max(self._fixed_ns, self.round_trip_ns))
         in_time = min(part_ns, SYNC_PART_NS, MAX_DELAY_SHARE * self.limit_ns) / self.ns_per_byte
-        return round(max(min(in_time, SLOW_START_FACTOR * self._largest), MIN_MIRRORED_BYTES))
+        return round(max(min(in_time, SLOW_START_FACTOR * self._largest_mirrored), MIN_MIRRORED_BYTES))
 
     @property
     def _slow_start(self) -> int:
@@ -158,8 +160,10 @@ class Window:
         if not self.parts:
             self._started, self.blocked_ns = now, 0
         is_full = is_mirrored and 2 * nbytes >= self.mirrored_part_bytes
-        in_slow_start = is_full and self.mirrored_part_bytes >= SLOW_START_FACTOR * self._largest
-        self.parts.append(Part(nbytes, is_uncached=is_uncached, is_full=is_full, in_slow_start=in_slow_start))
+        in_slow_start = is_full and self.mirrored_part_bytes >= SLOW_START_FACTOR * self._largest_mirrored
+        self.parts.append(
+            Part(nbytes, is_uncached=is_uncached, is_mirrored=is_mirrored, is_full=is_full, in_slow_start=in_slow_start)
+        )
 
     def discard(self) -> None:
         """Record that the parts in flight are discarded with their session. The next one measures the rate again."""
@@ -168,7 +172,7 @@ class Window:
 
     def measure_again(self) -> None:
         """Return to slow start, because the measured speed may be outdated."""
-        self._largest, self._is_measured = 0, False
+        self._largest, self._largest_mirrored, self._is_measured = 0, 0, False
 
     def transmitted(self, nbytes: int, ns: int) -> None:
         """Update the measured rate of the link with the `nbytes` that it has carried in the last `ns`."""
@@ -191,6 +195,8 @@ class Window:
         elapsed_ns, self._started = now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
         self._largest = max(self._largest, nbytes)
+        if part.is_mirrored:
+            self._largest_mirrored = max(self._largest_mirrored, nbytes)
         is_large = part.is_full or nbytes >= MIN_PART_BYTES
         is_slow = in_sync and is_large and elapsed_ns - self.round_trip_ns >= SLOW_SAMPLE_NS
         if nbytes < MIN_PART_BYTES // 2 and not part.is_full:

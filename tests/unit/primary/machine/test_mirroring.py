@@ -12,7 +12,8 @@ from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.memory_attempts import FIRST_RETRY_NS
 from checkpointd.primary.machine.policy import COMPARE_NS
-from checkpointd.primary.machine.window import MIRRORED_PART_NS
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.window import MIN_MIRRORED_BYTES, MIRRORED_PART_NS, Window
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, reason_code
 
@@ -133,6 +134,27 @@ def test_checkpoint_is_not_taken_with_more_pages_than_the_link_has_been_tried_wi
     session.feed(e.Acked(part.epoch, part.part))
     session.run()
     assert e.Checkpoint not in kinds(session.steps[first:])
+
+
+def test_no_page_is_sent_before_the_guest_is_mirrored() -> None:
+    session = Session()
+    session.acks = False
+    session.run()
+    session.feed(e.MemoryReported(session.attempt))
+    session.run()
+    assert e.Precopy not in kinds(session.steps)
+    part = of_kind(e.SendPart, session.steps)[-1]
+    session.feed(e.Acked(part.epoch, part.part, disks_only=True))
+    assert session.machine.state is PrimaryState.MIRRORED
+    assert e.Precopy in kinds(session.steps)
+
+
+def test_large_parts_of_disk_writes_do_not_end_the_slow_start_of_the_memory() -> None:
+    """They may have been all zeros."""
+    window = Window(BASE)
+    window.queued(64 << 20, 0)
+    window.completed(MS, MS)
+    assert window.mirrored_part_bytes == MIN_MIRRORED_BYTES
 
 
 def test_first_checkpoint_ends_the_disk_epochs() -> None:
