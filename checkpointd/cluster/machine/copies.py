@@ -48,7 +48,7 @@ class Copy:
     cannot_resume: bool = False  # as a former owner, after a relinquish
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether the state of its replica is unknown, because the agent or the secondary does not respond."""
         return not self.is_reachable or self.replica is ReplicaState.UNRESPONSIVE
 

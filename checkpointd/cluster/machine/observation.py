@@ -38,7 +38,7 @@ def observe(s: Situation) -> None:
     elif s.phase in (Phase.WITHOUT_REPLICA, Phase.PROMOTING):
         _time_other_owner(s)
     elif s.phase is Phase.STANDBY and s.here.replica is ReplicaState.UNRESPONSIVE:  # it may have no replica
-        s.timers.pause(Timer.PEER_SILENT, Timer.PEER_UNFIT, Timer.PEER_STORAGE)
+        s.timers.pause(Timer.PEER_UNRESPONSIVE, Timer.PEER_UNFIT, Timer.PEER_STORAGE)
 
 
 def has_lost_device_model(s: Situation) -> bool:
@@ -97,7 +97,7 @@ def _time_this_host(s: Situation) -> None:
 def _time_engine(s: Situation) -> None:
     timers, engine, in_outage = s.timers, s.here.engine, s.obstacle is not None
     timers.update(Timer.ENGINE_HUNG, engine is EngineState.UNRESPONSIVE)
-    if engine is EngineState.UNRESPONSIVE or (engine is EngineState.SYNCING and s.peer.is_silent):
+    if engine is EngineState.UNRESPONSIVE or (engine is EngineState.SYNCING and s.peer.is_unresponsive):
         timers.pause(Timer.ENGINE)
     elif engine is EngineState.HANDED_OVER or (engine is EngineState.SYNCING and s.peer.replica is None):
         timers.update(Timer.ENGINE, engine, paused=in_outage)
@@ -129,12 +129,12 @@ def _is_replicating(s: Situation) -> bool:
 def _time_takeover(s: Situation) -> None:
     """Time an owner's wait for its standby. The time in which it keeps that host's copy in any case does not count."""
     timers, standby = s.timers, s.peer
-    may_have_copy = standby.is_silent or standby.may_have_replica or standby.report.up_to_date
+    may_have_copy = standby.is_unresponsive or standby.may_have_replica or standby.report.up_to_date
     is_kept = may_have_copy and s.here.storage is Storage.STALLED and s.spec.desired is Desired.RUNNING
     is_paused = is_kept or s.obstacle is not None
     timers.update(Timer.TAKEOVER, s.record.standby, paused=is_paused)
-    timers.update(Timer.PEER_SILENT, standby.is_silent, paused=s.obstacle is not None)
-    if standby.is_silent:
+    timers.update(Timer.PEER_UNRESPONSIVE, standby.is_unresponsive, paused=s.obstacle is not None)
+    if standby.is_unresponsive:
         timers.pause(Timer.PEER_UNFIT, Timer.PEER_IDLE)
     else:
         may_boot = standby.report.up_to_date and not standby.may_have_replica
@@ -145,7 +145,7 @@ def _time_takeover(s: Situation) -> None:
 def _time_other_owner(s: Situation) -> None:
     """Time a standby's wait for its owner, or a new owner's wait for the former one."""
     timers, peer, in_outage = s.timers, s.peer, s.obstacle is not None
-    timers.update(Timer.PEER_SILENT, not peer.is_reachable, paused=in_outage)
+    timers.update(Timer.PEER_UNRESPONSIVE, not peer.is_reachable, paused=in_outage)
     if not peer.is_reachable:
         timers.pause(Timer.PEER_UNFIT, Timer.PEER_STORAGE)
         return

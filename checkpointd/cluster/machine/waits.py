@@ -30,7 +30,7 @@ class Timer(StrEnum):
     MOVE_BLOCKED = auto()  # the target of a move has been no candidate, or could not receive the guest's memory
     TAKEOVER = auto()  # an owner has not been replicating to its standby, which may take the guest over
     # The others run only while this host waits for its peer.
-    PEER_SILENT = auto()  # the peer has not replied
+    PEER_UNRESPONSIVE = auto()  # the peer has not replied
     PEER_STORAGE = auto()  # its storage has been suspect
     PEER_UNFIT = auto()  # it has been unable to do its part
     PEER_IDLE = auto()  # it has been able to claim the guest and boot it, and has not done so

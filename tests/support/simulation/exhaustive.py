@@ -13,7 +13,7 @@ from tests.support.simulation.schedules import MODES, apply_all
 from tests.support.simulation.world import World
 
 HORIZON = 40  # s for which a reaction is followed; hung storage moves a guest after 15
-STEPS_MAX = 16  # of one reaction; only the retries of a failing action go on for longer
+STEPS_MAX = 16  # of one reaction; only the retries of a failing action take longer
 SAME_STEP = 0.02  # s; events that are closer are one step
 LONG_WAIT = 3  # s; the middle of a longer wait is a step too
 LEVELS = ("remus", "disks")

@@ -27,7 +27,9 @@ def complete_promotion(s: Situation) -> a.Action | Wait:
     if state not in (None, ReplicaState.FAILED) and not (state is ReplicaState.PROMOTING and is_blocked):
         return s.wait(Timer.ATTEMPT, _attempt_limit(s)) or Wait(Unlimited.NO_EVIDENCE)
     # The secondary keeps trying during these waits.
-    if wait := s.wait_for_arbiter() or (None if s.peer.is_reachable else s.wait(Timer.PEER_SILENT, limits.PEER_GRACE)):
+    if wait := s.wait_for_arbiter() or (
+        None if s.peer.is_reachable else s.wait(Timer.PEER_UNRESPONSIVE, limits.PEER_GRACE)
+    ):
         return wait
     if s.local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
         return s.next_term(s.host, None, Cause.BOOT)
@@ -118,7 +120,7 @@ def await_secondary(_: Situation) -> Wait:
     return Wait(Unlimited.SECOND_COPY)
 
 
-def await_silent_secondary(s: Situation) -> Wait | None:
+def await_unresponsive_secondary(s: Situation) -> Wait | None:
     """Wait for a secondary that does not respond, and may still be starting the guest that it has promoted."""
     is_pending = s.record.cause in PROMOTIONS and s.local.permitted and s.local.end is None
     responds = s.view.local.secondary_ready and s.here.replica is not ReplicaState.UNRESPONSIVE

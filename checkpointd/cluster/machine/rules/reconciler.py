@@ -32,7 +32,12 @@ from checkpointd.util.problem import Problem
 
 _AS_OWNER: Final = (promotion.settle_first_boot, running.serve_clients)
 _WITH_DOMAIN: Final = (running.recover_device_model, running.record_early_crash)
-_WITHOUT_DOMAIN: Final = (promotion.await_silent_secondary, *_AS_OWNER, running.record_early_crash, down.record_end)
+_WITHOUT_DOMAIN: Final = (
+    promotion.await_unresponsive_secondary,
+    *_AS_OWNER,
+    running.record_early_crash,
+    down.record_end,
+)
 RULES: Final[Mapping[Phase, tuple[Callable[[Situation], Decision], ...]]] = {
     Phase.ADOPTING: (records.adopt,),
     Phase.NO_ROLE: (

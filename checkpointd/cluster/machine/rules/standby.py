@@ -58,7 +58,7 @@ def _await_owner(s: Situation) -> Wait | None:
     if not s.peer.is_reachable:
         # Only the owner can detect a rollback of this host. With etcd, it normally boots the guest after PEER_GRACE.
         has_etcd = s.record.owner in s.view.cluster.heartbeats
-        return s.wait(Timer.PEER_SILENT, limits.PROCESS_LIMIT if has_etcd else limits.PEER_GRACE)
+        return s.wait(Timer.PEER_UNRESPONSIVE, limits.PROCESS_LIMIT if has_etcd else limits.PEER_GRACE)
     if s.peer.report.has_lost_guest or _has_shut_down_to_move(s):
         return None
     return s.wait(Timer.PEER_STORAGE, limits.STORAGE_LIMIT) and s.wait(Timer.PEER_UNFIT, limits.PROCESS_LIMIT)

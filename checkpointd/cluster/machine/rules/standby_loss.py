@@ -17,15 +17,15 @@ from checkpointd.util.problem import Problem
 def await_takeover(s: Situation, problem: Problem | None) -> Wait | None:
     """Wait while the standby may take over: it has a replica, or has current disks after a crash of this host.
 
-    FAILOVER_LIMIT is the deadline of the whole wait. A standby that is silent, unfit or idle only shortens it.
+    FAILOVER_LIMIT is the deadline of the whole wait. A standby that is unresponsive, unfit or idle only shortens it.
     """
     if not s.has_standby:
         return None
     if wait := s.wait_for_arbiter():  # the standby could not have claimed the guest
         return wait
     standby = s.peer
-    if standby.is_silent:
-        timer, limit = Timer.PEER_SILENT, limits.PEER_GRACE
+    if standby.is_unresponsive:
+        timer, limit = Timer.PEER_UNRESPONSIVE, limits.PEER_GRACE
     elif not (standby.may_have_replica or (standby.report.up_to_date and s.local.has_lost_guest)):
         return None
     elif standby.cannot_take_over:  # this includes a host that is still starting

@@ -391,7 +391,7 @@ def test_standby_that_returns_late_has_time_to_claim_a_guest_with_io_errors() ->
     assert first_action(returned, reconciler, late) == (a.StoreIntent(UUID, 6), late + limits.FAILOVER_LIMIT)
 
 
-def test_long_silence_of_the_owners_agent_does_not_count_while_the_standby_has_a_replica() -> None:
+def test_unreachable_agent_of_the_owner_does_not_count_while_the_standby_has_a_replica() -> None:
     replicating = view(PAIRED, host=B, up_to_date=True, replica=ReplicaReport(state=ReplicaState.STANDBY, term=5))
     reconciler, late = Reconciler(), 2 * limits.FAILOVER_LIMIT
     assert not any(reconciler.step(replace(replicating, peers={}), now) for now in (0, late))

@@ -62,7 +62,7 @@ def first_action(view_at: Callable[[int], a.View], cancelled: a.View | None = No
 
 
 def promoting(state: Replica | None, fitness=FIT, **former: object) -> a.View:
-    """The view of a new owner, whose former owner can take the guest back unless `former` says otherwise."""
+    """The view of a new owner, whose former owner can take the guest back unless `former` overrides that."""
     replica = state and ReplicaReport(state=state, term=6, fitness=fitness)
     local = {"never_ran": True, "base_generation": "g", "volumes_work": state is not Replica.PROMOTING or None}
     current = view(WON, host=B, intent=7, domain=Domain.ABSENT, replica=replica, **local)
