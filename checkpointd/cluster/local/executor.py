@@ -105,8 +105,9 @@ class Executor:
                 assert_never(action)
 
     def _adopt(self, uuid: str, record: TermRecord, peer: Host | None) -> None:
-        context = self._context
-        address = peer and PeerAddress(peer.address, peer.control_port, peer.key, peer.bulk_port, peer.fallbacks)
+        context, address = self._context, None
+        if peer:
+            address = PeerAddress(peer.address, peer.control_port, peer.key, peer.bulk_port, peer.fallbacks)
         self._begin_term(uuid, record)
         permits.adopt(
             self._records, self._run_dir, uuid, context.host.id, record, address, cluster_uuid=context.cluster_uuid

@@ -24,7 +24,7 @@ class Agent:
     """The handlers of an agent whose restart is the function `convert`, with the client that calls them."""
 
     def __init__(self, convert: Callable[..., str], *unknown: type) -> None:
-        handlers = BlockingHandlers(Mock(), Mock(convert=convert), lambda: Mock(hosts={})).handlers()
+        handlers = BlockingHandlers(Mock(), Mock(requests=Mock(convert=convert)), lambda: Mock(hosts={})).handlers()
         known = {kind: handler for kind, handler in handlers.items() if kind not in unknown}
         self._dispatcher = dispatch.Dispatcher(known, ClusterError)
         self.received: list[bytes] = []
