@@ -91,7 +91,10 @@ def _time_this_host(s: Situation) -> None:
     hangs, has_role = s.here.replica is ReplicaState.UNRESPONSIVE, s.host in (s.published.owner, s.published.standby)
     is_awaited = has_role and local.domain is not DomainState.RUNNING and s.spec.desired is Desired.RUNNING
     timers.update(Timer.SECONDARY, hangs and is_awaited)
-    timers.update(Timer.ATTEMPT, hangs or s.here.replica is ReplicaState.PROMOTING, paused=hangs)
+    if hangs:
+        timers.pause(Timer.ATTEMPT)
+    else:
+        timers.update(Timer.ATTEMPT, s.here.replica is ReplicaState.PROMOTING)
 
 
 def _time_engine(s: Situation) -> None:

@@ -16,7 +16,9 @@ from checkpointd.util.problem import Problem
 
 
 class Timer(StrEnum):
-    """The conditions that are timed. observation.py updates them in every step, and a new term resets them."""
+    """The conditions that are timed. A new term resets them. observation.py updates them in every step, except that
+    rules/promotion.py updates START_BLOCKED, which depends on the others.
+    """
 
     PHASE = auto()  # the guest has been in its present phase
     STORAGE = auto()  # the volumes of a new owner have not passed their test

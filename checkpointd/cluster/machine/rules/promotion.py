@@ -27,9 +27,9 @@ def complete_promotion(s: Situation) -> a.Action | Wait:
     if state not in (None, ReplicaState.FAILED) and not (state is ReplicaState.PROMOTING and is_blocked):
         return s.wait(Timer.ATTEMPT, _attempt_limit(s)) or Wait(Unlimited.NO_EVIDENCE)
     # The secondary keeps trying during these waits.
-    if wait := s.wait_for_arbiter() or (
-        None if s.peer.is_reachable else s.wait(Timer.PEER_UNRESPONSIVE, limits.PEER_GRACE)
-    ):
+    if wait := s.wait_for_arbiter():
+        return wait
+    if not s.peer.is_reachable and (wait := s.wait(Timer.PEER_UNRESPONSIVE, limits.PEER_GRACE)):
         return wait
     if s.local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
         return s.next_term(s.host, None, Cause.BOOT)
@@ -70,8 +70,9 @@ def _assess(s: Situation, *, is_blocked: bool) -> tuple[Start, FormerOwner]:
 
 
 def _await_retry(s: Situation, former: FormerOwner) -> Wait:
-    if former is FormerOwner.DISKS and (wait := s.wait(Timer.START_BLOCKED, takeover.RETRY_GRACE)):
-        return wait._replace(problem=problems.START_BLOCKED)
+    can_take_back = former is FormerOwner.DISKS
+    if can_take_back and (wait := s.wait(Timer.START_BLOCKED, takeover.RETRY_GRACE, problems.START_BLOCKED)):
+        return wait
     # A boot would fail too, and the replica would be lost.
     return Wait(Unlimited.SOUND_COPY, problems.START_BLOCKED if s.is_before(s.in_term.blocked_until) else None)
 

@@ -46,9 +46,8 @@ def keep_better_copy(s: Situation) -> Wait | None:
         return kept
     if not standby.report.up_to_date:  # the report may be older than the first epoch
         return s.wait(Timer.TAKEOVER, limits.PEER_GRACE, kept.problem) if s.local.output_blocked else None
-    if (
-        s.here.storage is Storage.DAMAGED and s.local.responsive_engine
-    ):  # the guest runs, and the standby has only its disks
+    # The guest runs, and the standby has only its disks.
+    if s.here.storage is Storage.DAMAGED and s.local.responsive_engine:
         timer = Timer.PEER_UNFIT if standby.cannot_take_over else Timer.PEER_IDLE
         return s.wait(timer, limits.FAILOVER_LIMIT, kept.problem)
     return kept
